@@ -20,10 +20,11 @@ from flwr_robustcomp.clients.state.folder import with_vectors
 from flwr_robustcomp.clients.state.huge_model import call_with_own_copy
 from flwr_robustcomp.clients.state.training import in_training, remember_model
 from flwr_robustcomp.clients.update import Reply, check_reply, read_exact
-from flwr_robustcomp.compressors.packing.layout import Layout, checked_patterns, shared_layout
+from flwr_robustcomp.compressors.packing.layout import Layout, checked_patterns
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire.downlink.records import has_downlink
 from flwr_robustcomp.wire.flower import allow_time_to_end, with_content
+from flwr_robustcomp.wire.flower.containers import content_of, record_of
 from flwr_robustcomp.wire.npy import for_numpy
 from flwr_robustcomp.wire.protocol.old_api_records import FIT_MODEL
 
@@ -42,7 +43,7 @@ def allow_time_to_save(context: Context) -> None:
     Otherwise Flower 1.42 kills the process while it saves. The node then loses its copy of the model and its residual, and
     Flower answers one of the next messages with an error.
     """
-    size = sum(record.count_bytes() for record in context.state.array_records.values())
+    size = sum(record.count_bytes() for record in array_records(context.state).values())
     allow_time_to_end(5.0 + size / _SLOWEST)
 
 
@@ -73,8 +74,8 @@ class Exchange:
 
     def take(self) -> dict[str, Array]:
         """Remove the model's arrays from the reply and return them, so that the caller can free them one by one."""
-        taken = dict(cast(ArrayRecord, self.answer.content[self.key]))
-        self.answer.content[self.key] = ArrayRecord()
+        taken = dict(self.arrays.items())
+        self.write(record_of(()))
         return taken
 
     def write(self, arrays: ArrayRecord) -> None:
@@ -155,10 +156,9 @@ class TrainingMod(ABC):
     def ask(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Call the app and return its reply; the app gets a copy of the request without the records that this mod hides."""
         # The app gets its own containers: it may empty or overwrite them, and the update is taken against what was sent.
-        request = with_content(message, message.content.copy())
-        request.content.update({key: record.copy() for key, record in array_records(message.content).items()})
-        for name in self.hidden:
-            request.content.pop(name, None)
+        shown = {key: record for key, record in message.content.items() if key not in self.hidden}
+        copies = {key: record.copy() for key, record in shown.items() if isinstance(record, ArrayRecord)}
+        request = with_content(message, content_of(shown | copies))
         try:
             return call_next(request, context)
         except KeyError as error:
@@ -177,7 +177,7 @@ class TrainingMod(ABC):
 
     def _exact(self, exchange: Exchange) -> dict[str, Array]:
         wanted = self.reply == "weights" and self.uncompressed
-        return read_exact(exchange.layout, exchange.values.views, exchange.arrays) if wanted else {}
+        return read_exact(exchange.layout, exchange.values, exchange.arrays) if wanted else {}
 
     def exchange(self, message: Message, answer: Message) -> Exchange:
         """Pair a request with its reply, and find the model in each; `ConfigurationError` if it is missing or ambiguous."""
@@ -185,15 +185,14 @@ class TrainingMod(ABC):
         chosen = chosen_keys(message.content, answer.content) if self._may_choose(message) else None
         request_key, reply_key = chosen or model_keys(received, array_records(answer.content), self.key)
         model = wire.npy.shared_model(received[request_key])
-        layout = shared_layout(model.stored, self.uncompressed).with_app_dtypes(model.app_dtypes)
-        return Exchange(message, answer, request_key, reply_key, self._tensors(received[request_key]), layout)
+        return Exchange(message, answer, request_key, reply_key, self._tensors(model), model.layout(self.uncompressed))
 
     def _may_choose(self, message: Message) -> bool:
         """Whether the app may train any of the models in a request."""
         return self.key is None and not self.needs_model
 
-    def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:
-        return wire.shared_tensors(model)
+    def _tensors(self, model: wire.npy.DenseModel) -> Mapping[str, Tensor]:
+        return model.tensors
 
     def concerns(self, message: Message, context: Context) -> bool:
         """Whether this mod rewrites the reply to this message; by default true for training requests."""

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Error, Message, RecordDict
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp._internal.heap import is_huge
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.clients import initial_arrays
+from flwr_robustcomp.clients.node import array_records
 from flwr_robustcomp.clients.state.folder import filed_now, is_mapped, release_pages
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.migrations.node_state import upgraded_replica_record
@@ -46,6 +48,7 @@ from flwr_robustcomp.wire.downlink.records import (
 )
 from flwr_robustcomp.wire.downlink.replica import Replica, is_fast
 from flwr_robustcomp.wire.flower import LOG, private_copy
+from flwr_robustcomp.wire.flower.containers import config_in, config_of, private_record, record_of
 from flwr_robustcomp.wire.npy import stored_bytes
 from flwr_robustcomp.wire.protocol.old_api_records import EVALUATE_MODEL, FIT_MODEL
 from flwr_robustcomp.wire.shared import shared_record
@@ -87,23 +90,22 @@ def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Messa
 
     The reply is bundled in turn if the server has announced that it reads bundles.
     """
-    for key in message.content.array_records.keys() & {FIT_MODEL, EVALUATE_MODEL}:  # the old API keeps only bytes and a stype
-        record = message.content.array_records[key]
-        if [array.stype for array in record.values()] == [bundle.STYPE]:
+    for key in message.content.keys() & {FIT_MODEL, EVALUATE_MODEL}:  # the old API keeps only bytes and a stype
+        record = message.content[key]
+        if isinstance(record, ArrayRecord) and [array.stype for array in record.values()] == [bundle.STYPE]:
             arrays = bundle.read(bundle.record_of(*stored_bytes(record).values()), _LARGEST_INDEX)
             arrays, app_dtypes = detach_dtypes(arrays)
             model = wire.for_app(_unpacked(arrays), app_dtypes)
             message.content = private_copy(RecordDict({**message.content, key: model}))
             return _marking_errors(handle, message)
-    offers = message.content.config_records.get(wire.ROUND_RECORD, ConfigRecord())
-    if offers.get(wire.offer.BUNDLES) != 1:
+    if config_in(message.content, wire.ROUND_RECORD).get(wire.offer.BUNDLES) != 1:
         return handle(message)
     message.content = bundle.unbundled(message.content, _LARGEST_INDEX)
     wire.offer.withdraw(message.content, wire.offer.BUNDLES)
     reply = _marking_errors(handle, message)
     if not reply.has_error():
         reply.content = bundle.bundled(reply.content)
-        reply.content[bundle.READS] = ConfigRecord()
+        reply.content[bundle.READS] = config_of({})
     return reply
 
 
@@ -136,8 +138,7 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
         initial_arrays.warn_if_unused(context)
     try:
         content = _resolved(message.content, context) if refers else message.content  # may call the app's function
-        with on_cpu():
-            received = receive(content, context.state)
+        received = receive(content, context.state)
         del content  # the arrays that were found take as much memory as the model
     except initial_arrays.Lacking as error:
         return _ask_again(message, _held_version(context.state), error, lacks=error.digests)
@@ -148,12 +149,12 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
     if received is None:
         return handle(message)
     received = _from_its_file(received)
-    message.content[received.key] = private_copy(RecordDict({received.key: received.model}))[received.key]
+    message.content[received.key] = private_record(received.model)
     message.content.pop(HEADER, None)
     answer = _marking_errors(handle, message)
     if not answer.has_error():  # an error reply cannot report a new version, so the node keeps the old one
         context.state.update(received.kept)
-        answer.content[HELD] = _acknowledgement(received.held).record()
+        answer.content[HELD] = _acknowledgement(received.held).copy()
     return answer
 
 
@@ -168,8 +169,9 @@ def _from_its_file(received: Received) -> Received:
     return replace(received, model=mapped, kept={**received.kept, ARRAYS: mapped})
 
 
-def _acknowledgement(held: Held) -> Acknowledgement:
-    return Acknowledgement(version=held.version, digest=held.digest, format=3 if is_fast(held.digest) else None)
+@functools.lru_cache(maxsize=1)
+def _acknowledgement(held: Held) -> ConfigRecord:
+    return Acknowledgement(version=held.version, digest=held.digest, format=3 if is_fast(held.digest) else None).record()
 
 
 def _resolved(content: RecordDict, context: Context) -> RecordDict:
@@ -202,7 +204,7 @@ def receive(content: RecordDict, state: RecordDict) -> Received | None:
             raise WireError(f"{header.key[:64]!r} must be an ArrayRecord, got {type(arrays).__name__}")
         arrays, app_dtypes = detach_dtypes(arrays)
         received = _READERS[header.form](header, arrays, held, state)
-        return replace(received, model=wire.for_app(received.model, app_dtypes))
+        return replace(received, model=wire.for_app(received.model, app_dtypes)) if app_dtypes else received
     except WireError as error:
         raise Unreadable(str(error), held) from error
 
@@ -226,27 +228,25 @@ def _read_quantised(header: Header, arrays: ArrayRecord, held: Held, state: Reco
 
 
 def _unpacked(arrays: ArrayRecord) -> ArrayRecord:
-    return _QUANTISED.get([], arrays_digest(arrays), lambda: model_record(read_change(arrays, Replica.empty())))
+    with on_cpu():
+        return _QUANTISED.get([], arrays_digest(arrays), lambda: model_record(read_change(arrays, Replica.empty())))
 
 
 def _read_replica(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
     # A node whose last reply was lost or late holds a later version than the server knows of.
-    ahead = held == header.target or 0 < header.base < held.version < header.version
+    is_current = (held.version, held.digest) == (header.version, header.digest)
+    ahead = is_current or 0 < header.base < held.version < header.version
     if header.base and header.source != held and not ahead:  # every node can build on version 0
         raise WireError(f"the message builds on {header.source}, this node holds {held}")
-    changes = []
-    if held != header.target:
-        changes = read_changes(arrays, header)
-        if ahead:
-            changes = changes[held.version - header.base :]
 
     def decoded() -> Iterator[Replica]:
+        changes = [] if is_current else read_changes(arrays, header)[held.version - header.base if ahead else 0 :]
         if not (header.base or ahead):
             yield from arrays_after(changes, Replica.empty())
             return
-        for one in arrays_after(changes, _replica_in(state, held)):
-            yield one
-            release_pages(state.array_records[ARRAYS])
+        for part in arrays_after(changes, _replica_in(state, held)):
+            yield part
+            release_pages(array_records(state)[ARRAYS])
 
     return _decode_once(header, lambda: _verify(decoded(), header))
 
@@ -263,8 +263,8 @@ class _Version:
     """One version of the global model, shared within a process: ``arrays`` to store in node state, ``model`` for the app."""
 
     arrays: ArrayRecord
-    dtypes: tuple[str, ...]
     model: ArrayRecord
+    kept: ConfigRecord  # to store beside the arrays
 
 
 _QUANTISED: OneSlot[ArrayRecord] = OneSlot()
@@ -275,24 +275,26 @@ def _decode_once(header: Header, make: Callable[[], _Version]) -> Received:
     # The digest identifies the content, so a process decodes each version only once.
     held = header.target
     version = _VERSION.get([], held, make)
-    kept = Kept(version=held.version, digest=held.digest, dtypes=version.dtypes)
-    return Received(header.key, version.model, held, {ARRAYS: version.arrays, HELD: kept.record()})
+    return Received(header.key, version.model, held, {ARRAYS: version.arrays, HELD: private_record(version.kept)})
 
 
 def _verify(parts: Iterable[Replica], header: Header) -> _Version:
     """Serialise the ``parts`` of a model as they are decoded; `WireError` unless it has the hash in the server's header."""
     wire.npy.forget_model()
-    arrays = ArrayRecord()
+    written: dict[str, Array] = {}
     model_dtypes: list[str] = []
-    for part in parts:
-        arrays.update(shared_record(snapshot_record(part)))
-        model_dtypes.extend(part.dtypes.values())
+    with on_cpu():
+        for part in parts:
+            written.update(shared_record(snapshot_record(part)).items())
+            model_dtypes.extend(part.dtypes.values())
+    arrays = record_of(written.items())
     replica = read_snapshot(arrays, header.version, model_dtypes)
     digest = replica.fast_digest if is_fast(header.digest) else replica.digest
     if digest != header.digest:
         raise WireError(f"the message makes {header.target}, this node got {Held(version=replica.version, digest=digest)}")
     dtypes = narrow_dtypes(replica)
-    return _Version(arrays, dtypes, model_record(replica) if dtypes else arrays)
+    kept = Kept(version=header.version, digest=header.digest, dtypes=dtypes)
+    return _Version(arrays, model_record(replica) if dtypes else arrays, kept.record())
 
 
 def _kept_in(state: RecordDict) -> Kept:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Self
 
@@ -12,8 +12,9 @@ from flwr.app import Array
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.exchange import Exchange
-from flwr_robustcomp.clients.update import Reply, before_and_after, replied_array, replied_values, tied_arrays, write_update
+from flwr_robustcomp.clients.update import Reply, before_and_after, replied_array, tied_arrays, write_update
 from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values, narrowed, rounded
 from flwr_robustcomp.compressors.coding.zeros import write_zeros
 from flwr_robustcomp.compressors.packing.exact import (
@@ -32,7 +33,7 @@ from flwr_robustcomp.wire import npy
 __all__ = ["Trained"]
 
 _READ_ONCE = 1 << 20
-"""In a model of up to so many entries, each array is read once. In a larger one, keeping their casts could fill the memory."""
+"""In a model of up to so many entries, each array is cast once. In a larger one, keeping the casts could fill the memory."""
 
 
 @dataclass(frozen=True)
@@ -88,16 +89,20 @@ class Trained:
         return trained
 
     def _note_zeros(self) -> None:
-        for name, slot in self.moved.items():
-            before, after = self._values(slot)
+        for name, before, after in self._moved_and_large():
             if has_scattered_zeros(before, after):
                 self.zeros[name] = write_zeros(before, after)
+
+    def _moved_and_large(self) -> Iterator[tuple[str, Values, Values]]:
+        """Yield the name of each array that has moved and could be quantised, with its `_values`."""
+        return ((name, *self._values(slot)) for name, slot in self.moved.items() if slot.stop - slot.start > SMALL_ARRAY)
 
     def _take_padding(self) -> None:
         """Move the zero padding out of ``arrays``, if a weight matrix has any."""
         layout = self.exchange.layout
         slots = [slot for slot in layout.compressed if slot.name in self.arrays]
-        if not any(is_weight_matrix(after) and padding_of(before, after) for before, after in map(self._values, slots)):
+        large = (self._values(slot) for slot in slots if slot.stop - slot.start >= SMALL_ARRAY)
+        if not any(is_weight_matrix(after) and padding_of(before, after) for before, after in large):
             return
         paddings = {slot.name: padding for slot in slots if (padding := padding_of(*self._values(slot)))}
         if wire.exact.padding_fits(layout, paddings):
@@ -120,7 +125,7 @@ class Trained:
         moved = self.moved
         shapes = {slot.name: slot.sides for slot in slots}
         uncompressed = unquantised_arrays(shapes, moved, lambda name: is_fragile(*self._values(moved[name]), bits))
-        return uncompressed | replaced_arrays((name, *self._values(slot)) for name, slot in moved.items())
+        return uncompressed | replaced_arrays(self._moved_and_large())
 
     def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
         """Return ``spans``, the separately compressed slices of the update, with their compressors adapted to this reply.
@@ -145,9 +150,10 @@ class Trained:
 
         ``keep_range`` stops rounding of the update from turning a positive weight into zero, in arrays with no negative weight.
         """
+        first = slots[0].start
         for slot in reversed(slots):  # malloc gives memory back from the end of its heap
             if slot.name in self.arrays:
-                x = out[slot.start - slots[0].start : slot.stop - slots[0].start]
+                x = out[slot.start - first : slot.stop - first]
                 before, after = self._before_and_after(slot)
                 del self.arrays[slot.name]
                 self._read.pop(slot.name, None)
@@ -156,9 +162,10 @@ class Trained:
                     _keep_positive(x, self.exchange.values.views[slot.name].reshape(-1), after.reshape(-1), slot.dtype_name)
 
     def _has_moved(self, slot: Slot) -> bool:
+        before, after = self._before_and_after(slot)
         if self.reply == "update":
-            return bool(replied_values(self.arrays[slot.name], slot).any())
-        return not same_values(*self._values(slot))
+            return bool(np.count_nonzero(after.reshape(-1)[:SMALL_ARRAY]) or after.any())  # the first entries settle most
+        return not same_values(before, after)
 
     def _values(self, slot: Slot) -> tuple[Values, Values]:
         """Return one array's values before and after training; if the app replies with an update, both are those before."""
@@ -168,14 +175,16 @@ class Trained:
     def _before_and_after(self, slot: Slot) -> tuple[Values, Values]:
         if slot.name in self._read:
             return self._read[slot.name]
-        values = before_and_after(self.exchange.values.views[slot.name], self.arrays[slot.name], slot, self.reply)
-        if self.exchange.layout.dim <= _READ_ONCE:
-            self._read[slot.name] = values
-        return values
+        received = self.exchange.values.views[slot.name]
+        before, after = before_and_after(received, self.arrays[slot.name], slot, self.reply)
+        if self.exchange.layout.dim <= _READ_ONCE or (before is received and not after.flags.writeable):  # views of bytes
+            self._read[slot.name] = before, after
+        return before, after
 
 
 def _keep_positive(x: Values, before: Values, after: Values, dtype: str) -> None:
     """Shrink the update x = before - after in place where rounding it to ``dtype`` would make a positive new weight zero."""
     lost = np.flatnonzero((after > 0) & (rounded(x, dtype) >= before))
-    limits = narrowed(before[lost], dtype)
-    x[lost] = np.nextafter(limits, np.full_like(limits, -np.inf))
+    if lost.size:
+        limits = narrowed(before[lost], dtype)
+        x[lost] = np.nextafter(limits, np.full_like(limits, -np.inf))

@@ -12,7 +12,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import is_instance, torch
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.coding.values import Values, as_view, narrowed, rounded
-from flwr_robustcomp.compressors.packing.exact import same_values, statistics_of
+from flwr_robustcomp.compressors.packing.exact import same_values
 from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS, Layout, Slot, app_shape, to_floats
 from flwr_robustcomp.compressors.packing.packing import keeping_zeros
 from flwr_robustcomp.compressors.packing.precision import as_loaded
@@ -135,20 +135,24 @@ def write_update(out: Values, before: Values, after: Values, reply: Reply) -> No
     elif same_values(before, after):
         out[...] = 0
     else:
-        try:
-            with np.errstate(invalid="raise", over="ignore"):
-                np.subtract(before, after, out=out, dtype=out.dtype)
-        except FloatingPointError:  # inf - inf; numpy raises after it has written all entries
+        _subtract(out, before, after)
+
+
+@np.errstate(invalid="raise", over="ignore")
+def _subtract(out: Values, before: Values, after: Values) -> None:
+    try:
+        np.subtract(before, after, out=out, dtype=out.dtype)
+    except FloatingPointError:  # inf - inf; numpy raises after it has written all entries
+        with np.errstate(invalid="ignore"):
             out[before == after] = 0
 
 
 def replied_values(array: Array, slot: Slot) -> Values:
     """Read a replied array in the dtype of the model's array ``slot``; raise for a wrong shape or a lossy integer cast."""
     try:
-        stored = npy.read_any(array, app_shape(slot.sides, slot.app_dtype))
         if slot.app_dtype is None:
-            return _cast(stored, slot.dtype_name)
-        return to_floats(_cast(stored, slot.app_dtype))
+            return _cast(npy.read_any(array, slot.sides), slot.dtype_name)
+        return to_floats(_cast(npy.read_any(array, app_shape(slot.sides, slot.app_dtype)), slot.app_dtype))
     except WireError as error:
         raise ConfigurationError(f"the reply does not fit the model: array {slot.name!r}: {error}") from error
 
@@ -170,7 +174,7 @@ def replied_array(array: Array, slot: Slot) -> Array:
     return npy.write(npy.Stored.of(replied_values(array, slot), slot.dtype_name))
 
 
-def read_exact(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str, Array]) -> dict[str, Array]:
+def read_exact(layout: Layout, model: npy.DenseModel, arrays: Mapping[str, Array]) -> dict[str, Array]:
     """Return the replied arrays that must be sent uncompressed, although the configuration would compress them.
 
     These are running statistics, and arrays that start at infinity and then change, such as the range of a quantisation
@@ -178,12 +182,11 @@ def read_exact(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str,
     """
 
     def leaves_infinity(slot: Slot) -> bool:
-        if len(slot.sides) > 1 or (finite := np.isfinite(model[slot.name])).all():
-            return False
-        return not np.array_equal(finite, np.isfinite(replied_values(arrays[slot.name], slot)))
+        return not np.array_equal(np.isfinite(model.views[slot.name]), np.isfinite(replied_values(arrays[slot.name], slot)))
 
-    statistics, replied = statistics_of(model), (slot for slot in layout.compressed if slot.name in arrays)
-    return {s.name: replied_array(arrays[s.name], s) for s in replied if s.name in statistics or leaves_infinity(s)}
+    candidates = model.statistics | model.unbounded
+    replied = (slot for slot in layout.compressed if slot.name in candidates and slot.name in arrays)
+    return {s.name: replied_array(arrays[s.name], s) for s in replied if s.name in model.statistics or leaves_infinity(s)}
 
 
 def tied_arrays(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str, Array]) -> dict[str, str]:
@@ -199,7 +202,7 @@ def tied_arrays(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str
             continue
         array = arrays[slot.name]
         candidates = sources.setdefault((slot.sides, slot.dtype_name, wire.last_bytes(array)), [])
-        source = next((other for other in candidates if wire.same_bytes(arrays[other], array)), None)
+        source = next((other for other in candidates if wire.same_bytes(arrays[other], array)), None) if candidates else None
         if source is None:
             candidates.append(slot.name)
         elif not same_values(before := model[slot.name], replied_values(array, slot)) and same_values(before, model[source]):

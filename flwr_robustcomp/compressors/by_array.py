@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import accumulate, compress
+from itertools import accumulate, compress, pairwise
 from statistics import median
 from typing import Any, cast
 
@@ -74,7 +74,9 @@ def array_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Dou
 def split_sum(total: Floats, shapes: Shapes) -> list[ArraySum]:
     """Return the arrays of a sum that is held whole, without copying or rounding them."""
     whole = Folding(shapes, 0, Subspace())
-    return [ArraySum(whole, array, total.dtype.name).hold(entries) for array, entries in enumerate(_arrays(total, shapes))]
+    return [
+        ArraySum(whole, array, dtype_name(total.dtype)).hold(entries) for array, entries in enumerate(_arrays(total, shapes))
+    ]
 
 
 def has_ranges(compressor: Compressor) -> bool:
@@ -135,14 +137,18 @@ class PackedArrays:
     payloads: Sequence[Payload]
     shapes: Shapes
 
-    @property
+    @cached_property
     def folding(self) -> Folding:
         """The folding that all payloads share. `windows` decodes no further than to its coordinates."""
         if isinstance(self.compressor, Arraywise):
             return self.compressor.form(self.payloads[0]).folding
         return Folding(self.shapes, 0, Subspace())
 
-    @property
+    @cached_property
+    def _edges(self) -> list[int]:
+        return list(accumulate(map(math.prod, self.shapes), initial=0))
+
+    @cached_property
     def _dtype(self) -> str:
         return dtype_name(self.payloads[0].dtype)
 
@@ -171,7 +177,7 @@ class PackedArrays:
         if counted and self.sums_by_array:
             q = cast("Arraywise", self.compressor)
             stack = Stack(q.form(self.payloads[0]), [q.coded(self.payloads[i]) for i in counted])
-            sum_of = partial(queries.folded_sum, stack, weights[counted], queries.touched_rows(stack.vectors), dtype)
+            sum_of = queries.FoldedSum(stack, weights[counted], dtype).of
             return [ArraySum(self.folding, array, self._dtype, partial(sum_of, array)) for array in range(len(self.shapes))]
         total = np.zeros(blocks_of(self.shapes).edges[-1], dtype)
         self.add(as_tensor(total), weights)
@@ -232,7 +238,7 @@ class PackedArrays:
             out[:] = as_numpy(q.decompress(payload)).ravel()
             out *= weight
         else:
-            out[:] = self._range_readers[index](*blocks_of(self.shapes).edges[array : array + 2].tolist())
+            out[:] = self._range_readers[index](*self._edges[array : array + 2])
             out *= weight
 
     def _is_coded(self, payload: Payload) -> bool:
@@ -343,7 +349,7 @@ def _rounded(read: Reader, dtype: torch.dtype, start: int, stop: int) -> Floats:
 
 
 def _arrays(flat: Floats, shapes: Shapes) -> list[Floats]:
-    return np.split(flat, list(accumulate(map(math.prod, shapes)))[:-1])
+    return [flat[start:stop] for start, stop in pairwise(accumulate(map(math.prod, shapes), initial=0))]
 
 
 # -- one array of a sum --------------------------------------------------------------------------------------------------------

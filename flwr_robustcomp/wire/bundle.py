@@ -23,7 +23,10 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire import offer
+from flwr_robustcomp.wire.arrays import array_of
 from flwr_robustcomp.wire.downlink.records import HEADER
+from flwr_robustcomp.wire.flower import containers
+from flwr_robustcomp.wire.flower.containers import content_of, records_in
 from flwr_robustcomp.wire.flower.sent_as import SentAs, can_substitute
 
 __all__ = [
@@ -78,7 +81,7 @@ def join(entries: Sequence[Entry]) -> bytes:
 
 def record_of(data: bytes) -> ArrayRecord:
     """Wrap the bytes of a bundle in an ArrayRecord with a single Array."""
-    return ArrayRecord({_NAME: Array("uint8", (len(data),), STYPE, data)})
+    return containers.record_of([(_NAME, Array("uint8", (len(data),), STYPE, data))])
 
 
 def write(entries: Sequence[Entry]) -> ArrayRecord:
@@ -116,12 +119,12 @@ def read(record: ArrayRecord, largest_index: float = math.inf) -> ArrayRecord:
         raise WireError("the index of a bundle must be a JSON list of [name, dtype, shape, stype, length]") from None
     if (total := start + sum(entry[-1] for entry in index)) != len(data):
         raise WireError(f"a bundle must have the {total} bytes that its index says, got {len(data)}")
-    arrays = ArrayRecord()
+    arrays = {}
     for name, dtype, shape, stype, length in index:
         if name in arrays or name == _NAME:
             raise WireError(f"a bundle must hold each array once, and no bundle, got {name[:64]!r}")
-        arrays[name], start = Array(dtype, shape, stype, data[start : start + length]), start + length
-    return arrays
+        arrays[name], start = array_of(dtype, shape, stype, data[start : start + length]), start + length
+    return containers.record_of(arrays.items())
 
 
 class Bundled(SentAs):
@@ -140,6 +143,13 @@ class Bundled(SentAs):
         return type(self), (dict(self),)
 
 
+_NO_ARRAYS = Bundled()
+
+
+def _copies(record: ArrayRecord) -> list[tuple[str, Array]]:
+    return [(name, array_of(a.dtype, tuple(a.shape), a.stype, a.data)) for name, a in record.items()]
+
+
 def saves_requests(content: RecordDict) -> bool:
     """Whether a message has an ArrayRecord with so many arrays that sending them as one saves network requests."""
     return any(len(record) >= FEWEST and isinstance(record, ArrayRecord) for record in content.values())
@@ -150,13 +160,13 @@ def bundled(content: RecordDict, made: dict[int, ArrayRecord] | None = None) -> 
 
     ``made`` caches the results by ``id(record)``, so that messages which share a record also share its bundle.
     """
-    made, other = {} if made is None else made, dict(content)  # a RecordDict warns where a record changes its type
-    for key, record in content.array_records.items():
+    made, other = {} if made is None else made, dict(content.items())
+    for key, record in records_in(content, ArrayRecord).items():
         if len(record) >= FEWEST and can_substitute():
             if id(record) not in made:
-                made[id(record)] = Bundled(dict(record))
+                made[id(record)] = containers.record_of(_copies(record), _NO_ARRAYS)
             other[key] = made[id(record)]
-    return RecordDict(other)
+    return content_of(other)
 
 
 def offering(contents: Sequence[tuple[RecordDict, bool]]) -> list[RecordDict]:
@@ -167,7 +177,10 @@ def offering(contents: Sequence[tuple[RecordDict, bool]]) -> list[RecordDict]:
     content that several messages share remains one object.
     """
     dense = {
-        id(r): r for content, wanted in contents if wanted and HEADER not in content for r in content.array_records.values()
+        id(r): r
+        for content, wanted in contents
+        if wanted and HEADER not in content
+        for r in records_in(content, ArrayRecord).values()
     }
     pieces = {key: [(entry[0], len(entry[-1]), entry[-1][-64:]) for entry in entries_of(r)] for key, r in dense.items()}
     count = Counter(piece for listed in pieces.values() for piece in listed)
@@ -187,11 +200,11 @@ def unbundled(content: RecordDict, largest_index: float = math.inf) -> RecordDic
 
     Raises `WireError` for a malformed bundle, or if the bundles' tables of contents together exceed ``largest_index`` bytes.
     """
-    other = dict(content)  # a RecordDict warns where a record changes its type
-    for key, record in content.array_records.items():
+    other = dict(content.items())
+    for key, record in records_in(content, ArrayRecord).items():
         if isinstance(record, Bundled):
-            other[key] = ArrayRecord(dict(record))
+            other[key] = containers.record_of(_copies(record))
         elif is_bundle(record):
             other[key] = read(record, largest_index)
             largest_index -= index_size(record)
-    return RecordDict(other)
+    return content_of(other)

@@ -77,9 +77,10 @@ def write(
     """
     if not exact and not tied:
         return
-    indices = {slot.name: str(index) for index, slot in enumerate(layout.compressed)}
     fields: dict[str, Iterable[str]] = {"exact": exact, "tied": [name for pair in tied.items() for name in pair]}
-    content[RECORD] = ConfigRecord({key: ",".join(indices[name] for name in names) for key, names in fields.items() if names})
+    content[RECORD] = ConfigRecord(
+        {key: ",".join(str(layout.numbers[name]) for name in names) for key, names in fields.items() if names}
+    )
     for position, array in enumerate(exact.values()):
         arrays[array_name(position)] = array
 

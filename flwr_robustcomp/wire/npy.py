@@ -6,10 +6,10 @@ import ast
 import math
 import re
 import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
 from io import BytesIO
-from typing import TYPE_CHECKING, Literal, NamedTuple, Self, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -18,9 +18,21 @@ from flwr.app import Array, ArrayRecord
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, narrowed, numpy_dtype, widened
-from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS, app_dtype_of, app_shape, from_floats, to_floats
+from flwr_robustcomp.compressors.packing.exact import statistics_of
+from flwr_robustcomp.compressors.packing.layout import (
+    COMPLEX,
+    INTEGERS,
+    Layout,
+    app_dtype_of,
+    app_shape,
+    from_floats,
+    shared_layout,
+    to_floats,
+)
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
+from flwr_robustcomp.wire.arrays import array_of
+from flwr_robustcomp.wire.flower.containers import record_of
 from flwr_robustcomp.wire.packed import IDENTITY, stype_of
 
 if TYPE_CHECKING:
@@ -63,21 +75,32 @@ MAX_SIDES = 32
 """Maximum number of array dimensions; every NumPy version supports this many."""
 
 _BFLOAT16 = stype_of(IDENTITY)
+_VERSIONS = {b"\x93NUMPY\x01\x00": (10, "<H"), b"\x93NUMPY\x02\x00": (12, "<I")}  # a header's offset, its length's format
 _MAX_HEADER = 4096  # an honest npy header of plain numbers has about a hundred bytes, and parsed ones are cached
 _WARNED_OF = re.compile(rb"\\|[0-9][a-zA-Z]")  # in no honest header; Python 3.12 warns of some on stderr, thread-unsafely muted
 
 
 @lru_cache(maxsize=1024)
-def _npy_header(descr: str, shape: tuple[int, ...]) -> bytes:
+def _npy_header(dtype: np.dtype[Any], shape: tuple[int, ...]) -> bytes:
     """Return the npy header for a dtype and shape; cached, because building it costs more than copying a small array."""
     buffer = BytesIO()
-    np.lib.format.write_array_header_1_0(buffer, {"descr": descr, "fortran_order": False, "shape": shape})
+    np.lib.format.write_array_header_1_0(buffer, {"descr": dtype.str, "fortran_order": False, "shape": shape})
     return buffer.getvalue()
 
 
+class _Header(NamedTuple):
+    """What an npy header announces."""
+
+    dtype: np.dtype[np.generic]
+    name: str  # of the dtype in the native byte order
+    order: Literal["C", "F"]
+    shape: tuple[int, ...]
+    size: int  # in bytes
+
+
 @lru_cache(maxsize=1024)
-def _parse_npy_header(header: bytes) -> tuple[np.dtype[np.generic], Literal["C", "F"], tuple[int, ...], int]:
-    """Parse an npy header into dtype, order, shape and data size. Unlike `numpy.load`, it allocates nothing for the data."""
+def _parse_npy_header(header: bytes) -> _Header:
+    """Parse an npy header. Unlike `numpy.load`, it allocates nothing for the data."""
     try:
         fields = ast.literal_eval("" if _WARNED_OF.search(header) else header.decode("latin1"))
         dtype, fortran, shape = np.dtype(fields["descr"]), fields["fortran_order"], fields["shape"]
@@ -88,7 +111,9 @@ def _parse_npy_header(header: bytes) -> tuple[np.dtype[np.generic], Literal["C",
         raise WireError("npy header must announce plain numbers")
     if not all(type(n) is int and 0 <= n < 2**63 for n in shape):
         raise WireError("npy header must announce a shape")
-    return dtype, "F" if fortran else "C", shape, math.prod(shape) * dtype.itemsize
+    return _Header(
+        dtype, dtype_name(dtype.newbyteorder("=")), "F" if fortran else "C", shape, math.prod(shape) * dtype.itemsize
+    )
 
 
 class Stored(NamedTuple):
@@ -137,11 +162,10 @@ def read_any(array: Array, shape: tuple[int, ...] | None = None, dtype: str | No
     if array.stype == _BFLOAT16 and array.dtype == "bfloat16" and dtype in (None, "bfloat16"):
         entries, stored_dtype = _bfloat16_view(array, shape), "bfloat16"
     else:
-        entries = _npy_view(array, shape)
-        stored_dtype = dtype_name(entries.dtype.newbyteorder("="))
+        entries, stored_dtype = _npy_view(array, shape)
     if dtype not in (None, stored_dtype):
         raise WireError(f"dtype must be {dtype}, got {stored_dtype}")
-    if not (entries.dtype.isnative and entries.flags.c_contiguous and entries.flags.aligned):
+    if not (entries.dtype.isnative and (flags := entries.flags).c_contiguous and flags.aligned):
         entries = entries.astype(entries.dtype.newbyteorder("="), order="C")
     return Stored(entries, stored_dtype)
 
@@ -175,8 +199,8 @@ def write(stored: Stored) -> Array:
     entries, dtype = stored
     if dtype == "bfloat16":  # the identity codec's bytes, but a dense array may hold NaN and infinity, which no payload may
         return Array(dtype, entries.shape, _BFLOAT16, entries.tobytes())
-    data = b"".join((_npy_header(entries.dtype.str, entries.shape), entries.ravel().view(np.uint8).data))  # one copy
-    return Array(dtype, entries.shape, NUMPY, data)
+    data = b"".join((_npy_header(entries.dtype, entries.shape), entries.ravel().view(np.uint8).data))  # one copy
+    return array_of(dtype, entries.shape, NUMPY, data)
 
 
 class DenseModel(Mapping[str, Values]):
@@ -188,6 +212,7 @@ class DenseModel(Mapping[str, Values]):
     def __init__(self, stored: Mapping[str, Stored], app_dtypes: Mapping[str, str] | None = None) -> None:
         self.stored = stored
         self.app_dtypes = app_dtypes or {}
+        self._layouts: dict[tuple[str, ...], Layout] = {}
 
     @cached_property
     def tensors(self) -> dict[str, Tensor]:
@@ -198,6 +223,22 @@ class DenseModel(Mapping[str, Values]):
     def views(self) -> dict[str, Values]:
         """The arrays in their own dtypes, of which none is a copy."""
         return {name: stored.view for name, stored in self.stored.items()}
+
+    @cached_property
+    def statistics(self) -> set[str]:
+        """The names of the arrays that look like running statistics (`statistics_of`)."""
+        return statistics_of(self.views)
+
+    @cached_property
+    def unbounded(self) -> set[str]:
+        """The names of the vectors and scalars that hold an infinity or a NaN."""
+        return {name for name, view in self.views.items() if view.ndim < 2 and not np.isfinite(view).all()}
+
+    def layout(self, uncompressed: tuple[str, ...]) -> Layout:
+        """Return the model's layout, if the arrays that match these patterns are not compressed."""
+        if uncompressed not in self._layouts:
+            self._layouts[uncompressed] = shared_layout(self.views, uncompressed).with_app_dtypes(self.app_dtypes)
+        return self._layouts[uncompressed]
 
     def __getitem__(self, name: str) -> Values:
         return self.stored[name].values
@@ -256,7 +297,7 @@ class VectorBuffer:
 
     def __init__(self, size: int, dtype: str) -> None:
         self._size, self._dtype = size, np.dtype(dtype)
-        header = _npy_header(self._dtype.str, (size,))
+        header = _npy_header(self._dtype, (size,))
         self._file = BytesIO(bytes(len(header) + size * self._dtype.itemsize))
         self._start = self._file.write(header)
 
@@ -266,7 +307,7 @@ class VectorBuffer:
 
     def finish(self) -> Array:
         """Return the vector as a dense Array. Release all views first, or the bytes are copied."""
-        return Array(dtype_name(self._dtype), (self._size,), NUMPY, self._file.getvalue())
+        return array_of(dtype_name(self._dtype), (self._size,), NUMPY, self._file.getvalue())
 
 
 def same_bytes(first: Array, second: Array) -> bool:
@@ -296,24 +337,30 @@ def _bfloat16_view(array: Array, shape: tuple[int, ...] | None) -> npt.NDArray[n
         raise WireError("a shape must be one that an array can have") from error
 
 
-def _npy_view(array: Array, shape: tuple[int, ...] | None) -> npt.NDArray[np.generic]:
-    """Check an npy Array against its own header and the wanted shape; return a read-only view of its bytes."""
+def _npy_view(array: Array, shape: tuple[int, ...] | None) -> tuple[npt.NDArray[np.generic], str]:
+    """Check an npy Array against its own header and the wanted shape; return a read-only view of its bytes, and its dtype."""
     if array.stype != NUMPY:
         raise WireError(f"stype must be {NUMPY!r}, got {array.stype[:64]!r}")
     data = array.data
-    if data[:6] != b"\x93NUMPY" or data[6:8] not in (b"\x01\x00", b"\x02\x00"):
+    version = _VERSIONS.get(bytes(data[:8]))
+    if version is None:
         raise WireError("not an npy array of version 1 or 2")
-    start, length = (10, "<H") if data[6] == 1 else (12, "<I")
-    if len(data) < start or (header_size := struct.unpack_from(length, data, 8)[0]) > min(_MAX_HEADER, len(data) - start):
+    start, length = version
+    if (
+        len(data) < start
+        or (header_size := struct.unpack_from(length, data, 8)[0]) > _MAX_HEADER
+        or start + header_size > len(data)
+    ):
         raise WireError("truncated or over-long npy header")
-    np_dtype, order, np_shape, size = _parse_npy_header(bytes(data[start : start + header_size]))
+    end = start + header_size
+    np_dtype, name, order, np_shape, size = _parse_npy_header(bytes(data[start:end]))
     if shape is not None and np_shape != shape:
         raise WireError(f"shape must be {shape}, got {np_shape[:8]}")
-    if len(data) - start - header_size != size:
+    if len(data) - end != size:
         raise WireError("length does not match the npy header")
-    ndarray = np.frombuffer(data, np_dtype, offset=start + header_size) if size else np.empty(0, np_dtype)
+    ndarray = np.frombuffer(data, np_dtype, -1, end) if size else np.empty(0, np_dtype)
     try:
-        return ndarray.reshape(np_shape, order=order)
+        return ndarray.reshape(np_shape, order=order), name
     except ValueError as error:  # an empty array whose other dimensions overflow
         raise WireError("npy header must announce a shape that an array can have") from error
 
@@ -326,9 +373,8 @@ def to_array(tensor: Tensor | npt.ArrayLike) -> Array:
     if hasattr(tensor, "detach"):  # unlike isinstance, this does not import torch
         return write(_stored(cast("Tensor", tensor)))
     values = np.asarray(tensor)
-    if values.dtype.name == "bfloat16":  # of ml_dtypes
-        return write(Stored(values.view(np.int16), "bfloat16"))
-    return write(Stored(values, values.dtype.name))
+    dtype = dtype_name(values.dtype.newbyteorder("="))
+    return write(Stored(values.view(np.int16) if dtype == "bfloat16" else values, dtype))  # that of ml_dtypes
 
 
 def _stored(tensor: Tensor) -> Stored:
@@ -452,15 +498,9 @@ def to_arrays(tensors: Mapping[str, Tensor | npt.ArrayLike] | Sequence[Tensor | 
     if isinstance(tensors, Sequence):
         tensors = {str(number): tensor for number, tensor in enumerate(tensors)}
     for name, tensor in tensors.items():
+        require(isinstance(name, str), "the name of an array", name, "a string")
         require(not isinstance(tensor, Mapping), f"array {name!r}", "a dict", "an array, so flatten nested parameters first")
     return record_of((name, to_array(tensor)) for name, tensor in tensors.items())
-
-
-def record_of(arrays: Iterable[tuple[str, Array]]) -> ArrayRecord:
-    """Build an ArrayRecord from (name, Array) pairs without the copies that its constructor would make."""
-    record = ArrayRecord()
-    record.update(arrays)
-    return record
 
 
 def from_arrays(record: ArrayRecord) -> dict[str, Tensor]:

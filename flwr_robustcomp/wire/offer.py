@@ -13,6 +13,7 @@ from flwr.app import ConfigRecord, RecordDict
 
 from flwr_robustcomp.compressors.arraywise.folding import MOST_FOLDS, Subspace
 from flwr_robustcomp.compressors.arraywise.form import STEPS
+from flwr_robustcomp.wire.flower.containers import config_in, config_of, content_of
 
 __all__ = [
     "BITS",
@@ -66,20 +67,25 @@ BUNDLES = "robustcomp.bundles"
 
 def with_offer(content: RecordDict, offer: Mapping[str, str | int]) -> RecordDict:
     """Return a copy of a message's content with the keys of ``offer`` added to the server's metadata record for client mods."""
-    return RecordDict({**content, ROUND_RECORD: ConfigRecord({**content.config_records.get(ROUND_RECORD, {}), **offer})})
+    return content_of({**dict(content.items()), ROUND_RECORD: config_of({**config_in(content, ROUND_RECORD), **offer})})
 
 
 def withdraw(content: RecordDict, key: str) -> None:
     """Remove a key from the server's metadata for client mods in ``content``, without changing other nodes' messages."""
-    if key in (offer := content.config_records.get(ROUND_RECORD, ConfigRecord())):
-        content[ROUND_RECORD] = ConfigRecord({name: value for name, value in offer.items() if name != key})
-        if len(offer) == 1:
+    if key in (offer := config_in(content, ROUND_RECORD)):
+        del offer[key]
+        if offer:
+            content[ROUND_RECORD] = config_of(offer)
+        else:
             del content[ROUND_RECORD]
 
 
 def offered(content: RecordDict, key: str) -> object:
     """Return the value that the server sent under ``key`` in any ConfigRecord of a message; None if it is absent."""
-    return next((record[key] for record in content.values() if isinstance(record, ConfigRecord) and key in record), None)
+    for record in content.values():
+        if key in record and isinstance(record, ConfigRecord):
+            return record[key]
+    return None
 
 
 def folds_of(subspace: Subspace) -> str:

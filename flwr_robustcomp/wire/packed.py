@@ -23,6 +23,7 @@ from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.construction import constructing
 from flwr_robustcomp.errors import ConfigurationError, WireError
+from flwr_robustcomp.wire.arrays import array_of
 
 __all__ = [
     "IDENTITY",
@@ -65,7 +66,7 @@ def stype_of(compressor: Compressor) -> str:
 
 def pack(payload: Payload, compressor: Compressor) -> Array:
     """Write a payload as a Flower Array."""
-    return Array(*packed_fields(payload, compressor))
+    return array_of(*packed_fields(payload, compressor))
 
 
 def packed_fields(payload: Payload, compressor: Compressor) -> tuple[str, tuple[int, ...], str, bytes]:
@@ -78,7 +79,7 @@ def packed_fields(payload: Payload, compressor: Compressor) -> tuple[str, tuple[
 def pack_encoded(encoded: tuple[Scalars, bytes], compressor: Arraywise, size: int, dtype: str) -> Array:
     """Write the header scalars and the body of a vector as a Flower Array, without importing torch."""
     scalars, body = encoded
-    return Array(dtype, (size,), stype_of(compressor), struct.pack(compressor.header, *scalars) + body)
+    return array_of(dtype, (size,), stype_of(compressor), struct.pack(compressor.header, *scalars) + body)
 
 
 def unpack_values(array: Array, compressor: Arraywise, shape: tuple[int, ...], dtype: str) -> Floats:
@@ -204,8 +205,7 @@ def read_packed(array: Array, compressor: Compressor, shape: tuple[int, ...], dt
 
 def is_packed(array: Array) -> bool:
     """Whether an Array holds a compressed payload; uncompressed bfloat16, which uses the identity codec's stype, does not."""
-    dense_bfloat16 = array.stype == stype_of(IDENTITY) and array.dtype == "bfloat16"
-    return array.stype.startswith("robustcomp/") and not dense_bfloat16
+    return array.stype.startswith("robustcomp/") and not (array.dtype == "bfloat16" and array.stype == stype_of(IDENTITY))
 
 
 def compressor_of(array: Array) -> Compressor:

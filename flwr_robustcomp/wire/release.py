@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 
-from flwr.app import ConfigRecord, RecordDict
+from flwr.app import RecordDict
 
 from flwr_robustcomp._internal.version import __version__
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.wire import offer
+from flwr_robustcomp.wire.flower.containers import config_in, config_of
 
 __all__ = ["KEY", "OLDEST", "RECORD", "answer", "check_node", "check_server", "is_asked", "is_older", "is_too_old"]
 
@@ -31,7 +32,7 @@ def is_asked(content: RecordDict) -> bool:
 
 def answer(content: RecordDict) -> None:
     """Add this package's version to a reply, in place."""
-    content[RECORD] = ConfigRecord({"version": __version__})
+    content[RECORD] = config_of({"version": __version__})
 
 
 def is_older(content: RecordDict) -> bool:
@@ -65,8 +66,7 @@ def check_server(content: RecordDict) -> None:
 
 
 def _reported(content: RecordDict) -> tuple[int, ...]:
-    record = content.get(RECORD)
-    return _numbers(record.get("version")) if isinstance(record, ConfigRecord) else ()
+    return _numbers(config_in(content, RECORD).get("version"))
 
 
 def _numbers(version: object) -> tuple[int, ...]:

@@ -8,7 +8,8 @@ from weakref import WeakValueDictionary
 
 from flwr.app import Array, ArrayRecord
 
-from flwr_robustcomp.wire.npy import record_of
+from flwr_robustcomp.wire.arrays import array_of
+from flwr_robustcomp.wire.flower.containers import record_of
 
 __all__ = ["SharedArray", "shared_record"]
 
@@ -39,7 +40,7 @@ class SharedArray(Array):
 
     def __copy__(self) -> Array:
         """Return a plain Array with the same bytes."""
-        return Array(self.dtype, tuple(self.shape), self.stype, self.data)
+        return array_of(self.dtype, tuple(self.shape), self.stype, self.data)
 
 
 _KNOWN: WeakValueDictionary[bytes, SharedArray] = WeakValueDictionary()
@@ -54,4 +55,4 @@ def _the_one(dtype: str, shape: tuple[int, ...], stype: str, data: bytes) -> Sha
 
 def shared_record(arrays: ArrayRecord) -> ArrayRecord:
     """Wrap a record's Arrays so that equal ones share memory after unpickling, as in a simulation; wrapping hashes nothing."""
-    return record_of((name, SharedArray(a.dtype, tuple(a.shape), a.stype, a.data)) for name, a in arrays.items())
+    return record_of((name, array_of(a.dtype, tuple(a.shape), a.stype, a.data, SharedArray)) for name, a in arrays.items())

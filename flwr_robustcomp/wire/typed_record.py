@@ -9,6 +9,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, WireError, printable
+from flwr_robustcomp.wire.flower.containers import config_of
 
 __all__ = ["TypedRecord"]
 
@@ -30,8 +31,8 @@ class TypedRecord(BaseModel):
     def record(self) -> ConfigRecord:
         """Serialise the fields as a ConfigRecord. Empty defaults are left out, because Flower's `count_bytes` fails on them."""
         fields = type(self).model_fields
-        empty = {name for name, value in self if value in ("", ()) and value == fields[name].default}
-        return ConfigRecord(self.model_dump(mode="json", exclude=empty, exclude_none=True))
+        empty = {name for name, value in vars(self).items() if value in ("", ()) and value == fields[name].default}
+        return config_of(self.model_dump(mode="json", exclude=empty, exclude_none=True))
 
     @classmethod
     def read(cls, record: object) -> Self:
@@ -39,7 +40,7 @@ class TypedRecord(BaseModel):
         if not isinstance(record, ConfigRecord):
             raise WireError(f"a ConfigRecord is expected, got {type(record).__name__}")
         try:
-            return cls.model_validate(dict(record))
+            return cls.model_validate(dict(record.items()))
         except ValidationError as error:
             raise WireError(printable(one_line(error), 300)) from error
 

@@ -36,7 +36,7 @@ _ITEM = re.compile(r"([0-9]{1,9}):([0-9]{1,12})")
 
 def write(content: RecordDict, arrays: ArrayRecord, layout: Layout, masks: Mapping[str, bytes]) -> None:
     """Add the masks of the named arrays, if any, to a reply's ``content`` and its ``arrays``."""
-    listed = {index: masks[slot.name] for index, slot in enumerate(layout.compressed) if slot.name in masks}
+    listed = dict(sorted((layout.numbers[name], mask) for name, mask in masks.items()))
     if not listed:
         return
     items = ",".join(f"{index}:{len(mask)}" for index, mask in listed.items())

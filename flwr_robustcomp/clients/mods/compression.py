@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -12,9 +11,10 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, RecordD
 from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp import wire
-from flwr_robustcomp._internal.heap import trim_heap
 from flwr_robustcomp._internal.lazy import torch
+from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
+from flwr_robustcomp.clients.in_groups import encode_in_groups
 from flwr_robustcomp.clients.mods.flower_privacy import check_local_noise, check_mod_order, within_clip
 from flwr_robustcomp.clients.node import clipping_norm, is_training, partition_of, report_delta, round_of, seed_of
 from flwr_robustcomp.clients.state.residual import RESIDUAL, compress_with_feedback, feedback_helps, hold_back
@@ -25,18 +25,17 @@ from flwr_robustcomp.clients.update import (
     check_names,
 )
 from flwr_robustcomp.compressors import Arraywise, Choice, Compressor, Payload
-from flwr_robustcomp.compressors.coding.masks import Floats
-from flwr_robustcomp.compressors.coding.values import bands, rounded
-from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, array_norm, vector_norm
+from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, vector_norm
 from flwr_robustcomp.compressors.packing import RARELY_SAMPLED, Granularity, Packing
 from flwr_robustcomp.compressors.packing.packing import Part, Span, compress_rows, measured_deltas, parts_of
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire import offer
+from flwr_robustcomp.wire.flower import with_content
+from flwr_robustcomp.wire.flower.containers import config_of, content_of, records_in
 from flwr_robustcomp.wire.flower.size_mod import count_packed_arrays
 from flwr_robustcomp.wire.npy import LazyTensors, VectorBuffer, record_of
-from flwr_robustcomp.wire.packed import pack_encoded
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.wire.protocol.old_api_records import SECAGG_CONFIG, SECAGG_REFUSED
 
@@ -49,6 +48,9 @@ __all__ = ["RESIDUAL", "CompressionMod", "Packed", "compress_with_feedback", "fe
 
 _OUR_KEYS = {RARELY_SAMPLED, offer.BITS, offer.FOLDS, offer.READS, wire.release.KEY}
 """The keys that this package's server may add to the app's config, and that the mod hides from the app."""
+
+_OFFERED: OneSlot[Packing] = OneSlot()
+"""The packing that the last request has asked for. All nodes of a round get the same offer."""
 
 count_packed_arrays()  # on import, because Flower's mod sees the first message before ours does
 
@@ -169,7 +171,8 @@ class CompressionMod(TrainingMod):
         node would never get to send.
         """
         content = message.content
-        packing = self.packing.for_offer(offer.subspace(content)).with_bits(offer.bits(content))
+        subspace, bits = offer.subspace(content), offer.bits(content)
+        packing = _OFFERED.get([self.packing], (subspace, bits), lambda: self.packing.for_offer(subspace).with_bits(bits))
         feedback = self.error_feedback
         if isinstance(packing.compressor, Arraywise) and not offer.reads(content, wire.stype_of(packing.compressor)):
             packing = packing.fallback
@@ -189,13 +192,11 @@ class CompressionMod(TrainingMod):
 
     def ask(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Call the app and return its reply, hiding this package's keys so that the config looks as under `FedAvg`."""
-        marked = {name: config for name, config in message.content.config_records.items() if _OUR_KEYS & config.keys()}
-        for name, config in marked.items():
-            message.content[name] = ConfigRecord({key: value for key, value in config.items() if key not in _OUR_KEYS})
-        try:
-            return super().ask(message, context, call_next)
-        finally:
-            message.content.update(marked)
+        shown = dict(message.content.items())
+        for name, config in records_in(message.content, ConfigRecord).items():
+            if not _OUR_KEYS.isdisjoint(config):
+                shown[name] = config_of({key: value for key, value in config.items() if key not in _OUR_KEYS})
+        return super().ask(with_content(message, content_of(shown)), context, call_next)
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
         """Replace the model's arrays in the reply by the compressed update, a few arrays at a time to bound memory."""
@@ -216,14 +217,16 @@ class CompressionMod(TrainingMod):
         if not self._subclassed and bound is None:
             compressor = self._numpy_compressor(exchange.message)
         if compressor is not None:  # the default
-            self._write(trained, {wire.MODEL_ARRAY: _encode_without_torch(trained, compressor)})
+            array, deltas = encode_in_groups(trained, compressor, measured=self.report_delta)
+            self._write(trained, {wire.MODEL_ARRAY: array})
+            self._report(exchange.answer.content, (), deltas)
             return
 
         plan = self._plan(trained, bound, context)
         encoded = [self._encode(trained, plan, index) for index in range(len(plan.parts))]
         sent = {name: array for part in encoded for name, array in part.arrays.items()}
         self._write(trained, sent)
-        self._report(exchange.answer.content, encoded[-1])
+        self._report(exchange.answer.content, encoded[-1].norms, encoded[-1].deltas)
         # Update the state last: if anything above raises, nothing is sent and the state must not change.
         if plan.estimate is not None:
             plan.estimate.keep(sent, round_of(exchange.message), exchange.answer.content, context.state)
@@ -237,7 +240,9 @@ class CompressionMod(TrainingMod):
     def _keeps_integers(self, exchange: Exchange) -> bool:
         """Whether the reply is a small model of integers that can stay as it is. Its update would take floats."""
         content = exchange.message.content
-        if self.reply != "weights" or self._subclassed or not offer.reads(content, wire.exact.INTEGERS_FORMAT):
+        if self.reply != "weights" or self._subclassed or self.report_delta:
+            return False
+        if not offer.reads(content, wire.exact.INTEGERS_FORMAT):
             return False
         received = content.array_records[exchange.received]
         forms = [{name: (a.dtype, tuple(a.shape)) for name, a in model.items()} for model in (received, exchange.arrays)]
@@ -248,21 +253,21 @@ class CompressionMod(TrainingMod):
         """Whether this mod is an instance of a subclass, which may need torch and so cannot be run with NumPy alone."""
         return type(self) is not CompressionMod
 
-    def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:
+    def _tensors(self, model: wire.npy.DenseModel) -> Mapping[str, Tensor]:
         if self._subclassed:
             return super()._tensors(model)
-        return LazyTensors(wire.npy.shared_model(model))
+        return LazyTensors(model)
 
     def _numpy_compressor(self, message: Message) -> Arraywise | None:
-        """Return this round's compressor if the update can be compressed with NumPy alone, without importing torch; else None.
+        """Return the compressor if the update can be compressed with NumPy alone, without importing torch; else None.
 
-        That needs `Arraywise` on the whole model, without error feedback, EF21, or a reported norm or compression quality.
+        That needs `Arraywise` on the whole model, without error feedback, EF21, or a reported norm.
         """
         packing, feedback = self.for_message(message)
-        needs_torch = feedback or ESTIMATE in message.content or self.report_norm is not None or self.report_delta
+        needs_torch = feedback or ESTIMATE in message.content or self.report_norm is not None
         if needs_torch or type(packing.compressor) is not Arraywise or packing.granularity != "model":
             return None
-        return packing.compressor.for_round(round_of(message))
+        return packing.compressor
 
     def _plan(self, trained: Trained, bound: float | None, context: Context) -> _Plan:
         message = trained.exchange.message
@@ -316,18 +321,17 @@ class CompressionMod(TrainingMod):
 
     def _write(self, trained: Trained, sent: dict[str, Array]) -> None:
         exchange = trained.exchange
-        arrays = ArrayRecord()
-        arrays.update({**sent, **trained.buffers})
+        arrays = record_of((sent | trained.buffers).items())
         exchange.write(arrays)
         wire.exact.write(exchange.answer.content, arrays, exchange.layout, trained.exact, trained.tied)
         wire.exact.write_padding(exchange.answer.content, exchange.layout, trained.padding)
         wire.zeros.write(exchange.answer.content, arrays, exchange.layout, trained.zeros)
 
-    def _report(self, content: RecordDict, measured: _Encoded) -> None:
+    def _report(self, content: RecordDict, norms: Sequence[float], deltas: Sequence[float]) -> None:
         if self.report_norm is not None:
-            content[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(self.report_norm): measured.norms[0]})
+            content[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(self.report_norm): norms[0]})
         if self.report_delta:
-            report_delta(content, measured.deltas[0])
+            report_delta(content, deltas[0])
 
     @staticmethod
     def generator(seed: int, round_: int, partition: int) -> np.random.Generator:
@@ -391,8 +395,9 @@ def _deflate_further_records(exchange: Exchange) -> None:
     """Compress the reply's other ArrayRecords without loss, if the server reads that. The app's own records stay dense."""
     content = exchange.answer.content
     if offer.reads(exchange.message.content, wire.deflated.STYPE):
-        for key in content.array_records.keys() - {exchange.key}:
-            content[key] = record_of((name, wire.deflated.write(array)) for name, array in content.array_records[key].items())
+        for key, record in records_in(content, ArrayRecord).items():
+            if key != exchange.key:
+                content[key] = record_of((name, wire.deflated.write(array)) for name, array in record.items())
 
 
 def _moves_zeros(compressor: Compressor) -> bool:
@@ -400,29 +405,6 @@ def _moves_zeros(compressor: Compressor) -> bool:
     if isinstance(compressor, Arraywise):
         return False
     return not (compressor.keeps_zeros or compressor.wants_non_zeros or compressor.wants_matrices)
-
-
-def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
-    """Compress the update to the same bytes as `CompressionMod.pack`, a few arrays at a time, and without the slow torch."""
-    layout = trained.exchange.layout
-    uncompressed = trained.uncompressed(compressor.planes)
-    numbers = {slot.name: number for number, slot in enumerate(layout.compressed)}
-    compressor = compressor.for_shapes(layout.shapes).with_exact(numbers[name] for name in uncompressed)
-
-    def read(arrays: range) -> Floats:
-        slots = layout.compressed[arrays.start : arrays.stop]
-        x = np.zeros(slots[-1].stop - slots[0].start, working_name(layout.dtype_name))
-        trim_heap(x.nbytes)
-        trained.take_update(slots, x, keep_range=True)
-        if x.dtype.name != layout.dtype_name:
-            for (band,) in bands(x):
-                band[:] = rounded(band, layout.dtype_name)
-        if not math.isfinite(array_norm(x, math.inf)):
-            check_finite_update(slots, x)
-        return x
-
-    encoded = compressor.encode_in_groups(read, {numbers[name] for name in trained.moved}, layout.dtype_name)
-    return pack_encoded(encoded, compressor, layout.dim, layout.dtype_name)
 
 
 @dataclass

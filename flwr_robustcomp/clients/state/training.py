@@ -14,6 +14,7 @@ from collections.abc import Iterator
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, RecordDict
 
+from flwr_robustcomp.wire.flower.containers import config_in
 from flwr_robustcomp.wire.npy import stored_bytes
 from flwr_robustcomp.wire.offer import BRANCH, RESUMED, TRAINING, offered
 
@@ -41,11 +42,11 @@ def in_training(content: RecordDict, context: Context) -> Iterator[None]:
                 _clear(state)
     state.pop(RUN, None)
     number = offered(content, TRAINING)
-    if isinstance(number, int) and number != state.config_records.get(TRAINING, ConfigRecord()).get("number"):
+    if isinstance(number, int) and number != config_in(state, TRAINING).get("number"):
         _clear(state)
         state[TRAINING] = ConfigRecord({"number": number})
     branch = str(offered(content, BRANCH) or "")
-    if branch != state.config_records.get(BRANCH, ConfigRecord()).get("id", ""):
+    if branch != config_in(state, BRANCH).get("id", ""):
         _clear(state)
         state[BRANCH] = ConfigRecord({"id": branch})
     try:

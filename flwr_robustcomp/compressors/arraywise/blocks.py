@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import functools
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 import numpy as np
+import numpy.typing as npt
 
 from flwr_robustcomp.compressors.coding.masks import Integers, Mask, Runs, Segments
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes
@@ -113,6 +115,33 @@ class Blocks:
         return pieces
 
     @functools.cached_property
+    def batches(self) -> list[list[Piece]]:
+        """The `pieces` in order, of which consecutive small ones are quantised together."""
+        batches: list[list[Piece]] = []
+        room = 0
+        for piece in self.pieces:
+            if piece.size > room:
+                batches.append([])
+                room = _PIECE
+            batches[-1].append(piece)
+            room -= piece.size
+        return batches
+
+    @functools.cached_property
+    def _tail_edges(self) -> list[int]:
+        return [0, *accumulate(self.tails.lengths.tolist())]
+
+    def tail_of(self, array: int) -> slice:
+        """Return the place that the tail of the array at this index has among all tails."""
+        return slice(self._tail_edges[array], self._tail_edges[array + 1])
+
+    def in_arrays(self, arrays: Sequence[int] | npt.NDArray[np.integer]) -> Mask:
+        """Return the mask of the blocks of the arrays at these indices."""
+        chosen = np.zeros(self.edges.size - 1, np.bool_)
+        chosen[arrays] = True
+        return chosen[self.arrays]
+
+    @functools.cached_property
     def groups(self) -> list[range]:
         """The indices of consecutive arrays that are processed together: small ones, or a large one by itself."""
         firsts = [0]
@@ -126,7 +155,11 @@ class Blocks:
         if rows is None:
             return np.ones(self.edges.size - 1, np.bool_), np.ones(self.sizes.size, np.bool_)
         before = _sums_before(rows)
-        return np.logical_or.reduceat(rows, self.rows.firsts), before[self._end_rows] > before[self._first_rows]
+        return self.touched_arrays(rows), before[self._end_rows] > before[self._first_rows]
+
+    def touched_arrays(self, rows: Mask) -> Mask:
+        """Return the mask of the arrays that have any of the marked ``rows``."""
+        return np.asarray(np.logical_or.reduceat(rows, self.rows.firsts))
 
     def word_offsets(self, sent: Mask) -> Integers:
         """Return the word at which each block begins in a bitmap of the ``sent`` ones, then its end; (..., blocks + 1)."""

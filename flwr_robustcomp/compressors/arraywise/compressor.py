@@ -351,15 +351,18 @@ class Arraywise(ShapeAware):
         form = self._form(x.shape, dtype, subspace)
         return self._serialise(form, flat, self.exact, unbiased=form.folding.arrays if self._has_gain else ())
 
-    def encode_in_groups(self, read: Callable[[range], Floats], moved: Container[int], dtype: str) -> tuple[Scalars, bytes]:
+    def encode_in_groups(
+        self, read: Callable[[range], Floats], moved: Container[int], dtype: str, sent: Callable[[Floats], None] | None = None
+    ) -> tuple[Scalars, bytes]:
         """Return the bytes of `encode_values` for a model's update that is never whole.
 
         ``read`` returns some consecutive arrays as one vector, and is called once for each. Those that have not ``moved`` are
-        zero.
+        zero. After each call, ``sent`` gets what those arrays decode to, in a vector that it may overwrite.
         """
         form = self._form((_total_size(self.shapes),), dtype, self._subspace_for(self.shapes, moved.__contains__))
         unbiased = form.folding.arrays if self._has_gain else ()
-        return self._write(form, form.encode_in_groups(read, self.exact, unbiased, least_error=self.least_error))
+        show = None if sent is None else lambda part, coded: sent(queries.decode(part, coded))
+        return self._write(form, form.encode_in_groups(read, self.exact, unbiased, least_error=self.least_error, show=show))
 
     def _serialise(self, form: Form, x: Floats, exact: Collection[int], unbiased: Collection[int]) -> tuple[Scalars, bytes]:
         return self._write(form, form.encode(form.fold(x, unbiased), exact, least_error=self.least_error))
@@ -502,8 +505,14 @@ class Arraywise(ShapeAware):
 
     def form(self, like: Payload | Tensor) -> Form:
         """Return this round's encoder and parser (`Form`) for vectors with the shape, dtype and subspace of ``like``."""
-        subspace = self.subspace_of(like) if isinstance(like, Payload) else Subspace()
-        return self._form(like.shape, dtype_name(like.dtype), subspace)
+        if not isinstance(like, Payload):
+            return self._form(like.shape, dtype_name(like.dtype), Subspace())
+        # To look a form up takes time in the number of arrays, and some callers ask once for each array.
+        reader, form = cast("tuple[Arraywise | None, Form]", like.notes.get("form", (None, None)))
+        if reader is not self:
+            form = self._form(like.shape, dtype_name(like.dtype), self.subspace_of(like))
+            like.notes["form"] = self, form
+        return form
 
     def _form(self, shape: Sequence[int], dtype: str, subspace: Subspace) -> Form:
         return _form_of(self._shapes(shape), subspace, dtype, self.planes, self.seed, self.round_)

@@ -65,24 +65,24 @@ _NEGLIGIBLE = 1e-35
 """A block is sent as zero if its root mean square is below this, since normalising it could overflow float32."""
 
 
-def quantise(y: Floats, bits: int, *, least_error: bool) -> tuple[Planes, Doubles]:
+def quantise(y: Floats, bits: int, *, least_error: bool, sizes: Sequence[int] = ()) -> tuple[Planes, Doubles]:
     """Quantise a rotated vector y to levels q, overwriting y. Return q as one bitmap per bit, and each block's norm ||c q||.
 
     The default scale c = ||y||^2 / <y, q> gives <c q, y> = ||y||^2, so the update is not shrunk (Vargaftik et al. 2022). With
-    ``least_error``, c = <y, q> / ||q||^2.
+    ``least_error``, c = <y, q> / ||q||^2. The blocks have these ``sizes``, by default those of one array.
     """
-    sizes, planes = block_sizes(y.size), np.empty((bits, y.size // WORD), np.uint64)
-    energies, products = np.empty((2, len(sizes)))
-    for first, part, count in runs_of_blocks(sizes, most=len(sizes)):
-        blocks, rows = slice(first, first + count), y[part].reshape(count, -1)
-        energies[blocks] = squares(rows)
-        spread = np.sqrt(energies[blocks] / rows.shape[1])
-        factors = (1 / (STEPS[bits] * np.maximum(spread, _NEGLIGIBLE))).astype(y.dtype)
-        _round(planes[:, part.start // WORD : part.stop // WORD], rows, factors)
-        products[blocks] = 2 * magnitudes(rows) * (spread > _NEGLIGIBLE)
-    if not products.all():
-        planes[:, np.repeat(products == 0, np.array(sizes) // WORD)] = 0
-    projections = products / level_norms(planes, np.array(sizes, np.int64))
+    sizes = sizes or block_sizes(y.size)
+    lengths, planes = np.array(sizes, np.int64), np.empty((bits, y.size // WORD), np.uint64)
+    runs = [(first, part, y[part].reshape(count, -1)) for first, part, count in runs_of_blocks(sizes, most=len(sizes))]
+    energies = np.concatenate([squares(rows) for _, _, rows in runs])
+    spread = np.sqrt(energies / lengths)
+    factors = (1 / (STEPS[bits] * np.maximum(spread, _NEGLIGIBLE))).astype(y.dtype)
+    for first, part, rows in runs:
+        _round(planes[:, part.start // WORD : part.stop // WORD], rows, factors[first : first + len(rows)])
+    products = 2 * np.concatenate([magnitudes(rows) for _, _, rows in runs]) * (spread > _NEGLIGIBLE)
+    if np.count_nonzero(products) < products.size:
+        planes[:, np.repeat(products == 0, lengths // WORD)] = 0
+    projections = products / level_norms(planes, lengths)
     if least_error:
         return planes, projections
     return planes, np.minimum(energies / np.where(products > 0, projections, 1.0), _MAX_GAIN * projections)
@@ -179,6 +179,15 @@ class Coded:
         start = piece.coordinates.start - self.blocks.edges[piece.array]
         return body[start : start + piece.size]
 
+    def planes_of(self, piece: Piece) -> Planes:
+        """Return the bitmaps of all blocks of a piece, shape (bits, its words), with zeros for those that are not quantised."""
+        start, stop = self.piece_offsets[piece.number : piece.number + 2].tolist()
+        if stop - start == piece.size // WORD:
+            return self.planes[:, start:stop]
+        planes = np.zeros((len(self.planes), piece.size // WORD), np.uint64)
+        self.copy_planes(planes, piece)
+        return planes
+
     def copy_planes(self, out: Planes, piece: Piece) -> None:
         """Copy the bitmaps of the quantised blocks of a piece to their places in ``out``, shape (bits, the piece's words)."""
         start, stop = self.piece_offsets[piece.number : piece.number + 2]
@@ -244,7 +253,11 @@ class Form:
 
     def rotate(self, x: Floats, piece: Piece) -> Floats:
         """Apply the round's shared Hadamard rotation to x, the slice of an array that ``piece`` describes."""
-        return rotate(x, self.seed, self.round_, first=self.first_block * MAX_BLOCK + piece.first_sign)
+        return rotate(x, self.seed, self.round_, first=self.first_sign(piece))
+
+    def first_sign(self, piece: Piece) -> int:
+        """Return the offset of a piece among the random signs of the whole model."""
+        return self.first_block * MAX_BLOCK + piece.first_sign
 
     def encode(self, x: Floats, exact: Collection[int] = (), *, least_error: bool = False) -> Coded:
         """Quantise a folded vector, except the arrays at the indices ``exact``. Raise ValueError if it is not finite.
@@ -257,7 +270,7 @@ class Form:
         _finite_peak(tails)
 
         exact_bodies = {}
-        touched_arrays, _ = blocks.touched_by(rows)
+        touched_arrays = blocks.touched_arrays(rows)
         for array in np.flatnonzero(touched_arrays & (blocks.bodies.lengths > 0)).tolist():
             entries = x[blocks.edges[array] : blocks.edges[array + 1]]
             first_row = blocks.rows.firsts[array]
@@ -266,56 +279,65 @@ class Form:
             if not can_rotate or array in exact:
                 exact_bodies[array] = entries[: blocks.bodies.lengths[array]]
             elif width < 2 * MAX_BLOCK:  # a wider row has blocks to itself
-                quiet = _quiet_rows(entries.reshape(-1, width))
-                rows[first_row : first_row + quiet.size] &= ~quiet
+                matrix = entries.reshape(-1, width)
+                rows[first_row : first_row + len(matrix)] &= ~_quiet_rows(matrix)
 
-        _, touched_blocks = blocks.touched_by(rows)
-        sent = touched_blocks & ~np.isin(blocks.arrays, list(exact_bodies))
+        marked = None if rows.all() else rows
+        _, sent = blocks.touched_by(marked)
+        if exact_bodies:
+            sent &= ~blocks.in_arrays(list(exact_bodies))
         norms, planes = self._quantise_blocks(x, sent, least_error=least_error)
-        return Coded(blocks, None if rows.all() else rows, tails, exact_bodies, sent, norms, planes)
+        return Coded(blocks, marked, tails, exact_bodies, sent, norms, planes)
 
     def encode_in_groups(
-        self, read: Callable[[range], Floats], exact: Collection[int], unbiased: Collection[int], *, least_error: bool
+        self,
+        read: Callable[[range], Floats],
+        exact: Collection[int],
+        unbiased: Collection[int],
+        *,
+        least_error: bool,
+        show: Callable[[Form, Coded], None] | None = None,
     ) -> Coded:
         """Like `fold` and `encode`, for a vector that is never whole. ``read`` returns some consecutive arrays of it.
 
         The last arrays come first. A caller that frees them then gives memory back, which malloc does from its heap's end.
+        ``show`` gets the form and the payload of each group, before the next is read.
         """
-        groups = blocks_of(self.folding.shapes).groups
         parts = []
-        for arrays in reversed(groups):
-            first_block = int(self.blocks.arrays.searchsorted(arrays.start))
-            form = replace(self, folding=self.folding.of_arrays(arrays), first_block=first_block)
+        for arrays, form in reversed(_parts_of(self, blocks_of(self.folding.shapes))):
             folded = form.fold(read(arrays), _within(arrays, unbiased))
             coded = form.encode(folded, _within(arrays, exact), least_error=least_error)
+            if show is not None:
+                show(form, coded)
             own_entries = {arrays.start + array: entries.copy() for array, entries in coded.exact.items()}
-            parts.append(replace(coded, exact=own_entries))
+            parts.append(replace(coded, exact=own_entries) if own_entries else coded)
             del folded, coded
         return _joined(self.blocks, parts[::-1])
 
     def _quantise_blocks(self, x: Floats, sent: Mask, *, least_error: bool) -> tuple[Floats, Planes]:
         """Rotate and quantise the blocks of x that are ``sent``; return their norms and their bitmaps."""
         planes = [np.empty((self.bits, 0), np.uint64)]
-        norms = np.zeros(sent.size, np.float32)
-        for piece in self.blocks.pieces:
-            wanted = sent[piece.blocks]
-            if not wanted.any():
+        norms = [np.empty(0, np.float32)]
+        for batch in self.blocks.batches:
+            pieces = [piece for piece in batch if np.count_nonzero(sent[piece.blocks])]
+            if not pieces:
                 continue
-            rotated = self.rotate(x[piece.coordinates], piece)
-            words, norms[piece.blocks] = quantise(rotated, self.bits, least_error=least_error)
-            if not wanted.all():
-                words = words[:, np.repeat(wanted, self.blocks.sizes[piece.blocks] // WORD)]
+            sizes = [size for piece in pieces for size in piece.sizes]
+            rotated = _end_to_end([self.rotate(x[piece.coordinates], piece) for piece in pieces])
+            words, lengths = quantise(rotated, self.bits, least_error=least_error, sizes=sizes)
+            wanted = _end_to_end([sent[piece.blocks] for piece in pieces])
+            if np.count_nonzero(wanted) < wanted.size:
+                words, lengths = words.compress(np.repeat(wanted, np.array(sizes) // WORD), axis=1), lengths[wanted]
             planes.append(words)
-        return norms[sent], np.concatenate(planes, axis=1)
+            norms.append(lengths.astype(np.float32))
+        return np.concatenate(norms), np.concatenate(planes, axis=1)
 
     def write(self, coded: Coded) -> tuple[int, int, bytes]:
         """Serialise a quantised update. Return (count of large arrays left exact, byte length of the row mask, body)."""
-        if coded.rows is None:
-            mask = b""
-        else:
+        mask, tails = b"", coded.tails
+        if coded.rows is not None:
             mask = write_mask(coded.rows)
-        touched_arrays, _ = self.blocks.touched_by(coded.rows)
-        tails = coded.tails[np.repeat(touched_arrays, self.blocks.tails.lengths)]
+            tails = tails[np.repeat(self.blocks.touched_arrays(coded.rows), self.blocks.tails.lengths)]
         exact_fields = [self._narrowed(entries) for entries in (tails, *coded.exact.values())]
         fields = [*exact_fields, coded.norms.astype("<f4"), coded.planes.ravel()]
         numbers = np.array(list(coded.exact), "<u4").tobytes()
@@ -339,10 +361,10 @@ class Form:
         arrays, sent = blocks.touched_by(rows)
         if exact_count:
             are_ascending = (numbers[1:] > numbers[:-1]).all()
-            are_large = np.isin(numbers, blocks.arrays).all()
+            are_large = numbers.max() < arrays.size and blocks.bodies.lengths[numbers].all()
             if not (are_ascending and are_large and arrays[numbers].all()):
                 raise WireError(f"exact arrays must be ascending, large and touched, got {numbers[:8].tolist()}")
-            sent &= ~np.isin(blocks.arrays, numbers)
+            sent &= ~blocks.in_arrays(numbers)
         tails = self._take_tails(cursor, arrays)
         bodies = {array: self._take_entries(cursor, int(blocks.bodies.lengths[array])) for array in numbers.tolist()}
         words = blocks.words[sent]
@@ -391,13 +413,30 @@ class Form:
             return entries.astype(np.float32)
 
 
-def _within(group: range, arrays: Collection[int]) -> list[int]:
+@functools.lru_cache(maxsize=4)
+def _parts_of(form: Form, unfolded: Blocks) -> list[tuple[range, Form]]:
+    """Return the groups of the ``unfolded`` arrays, each with the form of that part of the model."""
+    parts = []
+    for arrays in unfolded.groups:
+        first_block = int(form.blocks.arrays.searchsorted(arrays.start))
+        parts.append((arrays, replace(form, folding=form.folding.of_arrays(arrays), first_block=first_block)))
+    return parts
+
+
+def _within(group: range, arrays: Collection[int]) -> set[int]:
     """Return the indices that some arrays have in a group."""
-    return [array - group.start for array in group if array in arrays]
+    return {array - group.start for array in group if array in arrays}
+
+
+def _end_to_end(parts: Sequence[npt.NDArray[Any]]) -> npt.NDArray[Any]:
+    """Concatenate along the last axis. A single array is not copied."""
+    return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=-1)
 
 
 def _joined(blocks: Blocks, parts: Sequence[Coded]) -> Coded:
     """Join the payloads of consecutive groups of arrays. Their exact arrays already have the indices of the whole."""
+    if len(parts) == 1:
+        return parts[0]
     rows = np.concatenate([np.ones(len(part.blocks.rows), np.bool_) if part.rows is None else part.rows for part in parts])
     return Coded(
         blocks,
@@ -452,9 +491,16 @@ def _quiet_rows(rows: Floats) -> Mask:
     """
     energies = wide_squares(rows)
     group = MAX_BLOCK // rows.shape[1] + 2
-    padded = np.pad(energies, (0, -len(rows) % group), "reflect")
-    means = total(padded.reshape(-1, group).T) / group
+    if energies.min() > 2 * QUIET * energies.max():  # which no mean exceeds
+        return np.zeros(len(rows), np.bool_)
+    means = total(energies[_neighbours(len(rows), group)]) / group
     return energies < QUIET * np.repeat(means, group)[: len(rows)]
+
+
+@functools.lru_cache(maxsize=64)
+def _neighbours(rows: int, group: int) -> Integers:
+    """Return the indices of the rows with a column for each group. The last is filled up by reflection."""
+    return np.pad(np.arange(rows), (0, -rows % group), "reflect").reshape(-1, group).T
 
 
 def _finite_peak(x: Floats) -> float:

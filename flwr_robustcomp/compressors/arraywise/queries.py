@@ -29,6 +29,7 @@ from flwr_robustcomp.kernels.library import Pinned
 from flwr_robustcomp.randomness import signs_seed
 
 __all__ = [
+    "FoldedSum",
     "Products",
     "Quantised",
     "Stack",
@@ -40,7 +41,6 @@ __all__ = [
     "decode_array",
     "dots",
     "exact_entries",
-    "folded_sum",
     "gram",
     "gram_of_pieces",
     "quantised_gram",
@@ -171,7 +171,7 @@ class Unpacker:
 
     def __init__(self, stack: Stack, piece: Piece, factors: Doubles, dtype: np.dtype[np.floating]) -> None:
         self._form = stack.form
-        self._piece = piece
+        self._first_sign = stack.form.first_sign(piece)
         self._seed = signs_seed(stack.form.seed, stack.form.round_)
         self._addresses = np.zeros((len(stack), stack.form.bits), np.uintp)
         self._scales = np.zeros((len(stack), len(piece.sizes)), dtype)
@@ -186,21 +186,8 @@ class Unpacker:
         self._write(out, self._addresses, self._scales, start)
 
     def _write(self, out: Floats, addresses: npt.NDArray[np.uintp], scales: Floats, start: int) -> None:
-        form = self._form
-        m, n = out.shape
         out[addresses[:, 0] == 0] = 0
-        kernel = kernels.kernel(f"unpack_planes_f{8 * out.itemsize}")
-        if kernel is not None:
-            pointers = map(kernels.address, (out, addresses, scales))
-            kernel(*pointers, m, form.bits, scales.shape[1], start, n, self._piece.first_sign, self._seed)
-            return
-        for i in np.flatnonzero(addresses[:, 0]).tolist():
-            bitmaps = Pinned(addresses[i] + start // 8, n // 8, self._quantised)
-            planes = np.unpackbits(bitmap_rows(bitmaps), axis=1, bitorder="little")
-            out[i] = sum(plane << k + 1 for k, plane in enumerate(planes))
-            out[i] -= 2**form.bits - 1
-            block_scales = scales[i, start // MAX_BLOCK :]
-            unrotate(out[i], form.seed, form.round_, first=self._piece.first_sign + start, factors=block_scales, out=out[i])
+        _unpack(self._form, out, addresses, scales, start, self._first_sign)
 
     def products(self, witnesses: Witnesses, start: int) -> Products:
         """Return the products of what `write` would decode with witnesses, which are rounded for a full block."""
@@ -220,7 +207,7 @@ class Unpacker:
         dots = np.empty((m, len(integers)), np.int32)
         squares = np.empty(m, np.int32)
         pointers = [kernels.address(array) for array in (dots, squares, self._addresses, integers)]
-        kernel(*pointers, m, len(integers), self._form.bits, start, self._piece.first_sign, self._seed)
+        kernel(*pointers, m, len(integers), self._form.bits, start, self._first_sign, self._seed)
         return Products(dots.astype(np.float64), squares.astype(np.float64))
 
     def _decoded_products(self, witnesses: Witnesses, scales: Floats, start: int) -> Products:
@@ -245,7 +232,24 @@ class Unpacker:
 
         Coordinates that are not ``touched``, shape (n,), become zeros.
         """
-        return PackedBlocks(room, self._addresses, self._scales, touched, start, self._piece.first_sign, self._seed)
+        return PackedBlocks(room, self._addresses, self._scales, touched, start, self._first_sign, self._seed)
+
+
+def _unpack(form: Form, out: Floats, addresses: npt.NDArray[np.uintp], scales: Floats, start: int, first_sign: int) -> None:
+    """Decode m vectors of a piece from an offset on into ``out``, shape (m, n), except those whose ``addresses`` are zero."""
+    m, n = out.shape
+    kernel = kernels.kernel(f"unpack_planes_f{8 * out.itemsize}")
+    if kernel is not None:
+        pointers = map(kernels.address, (out, addresses, scales))
+        kernel(*pointers, m, form.bits, scales.shape[1], start, n, first_sign, signs_seed(form.seed, form.round_))
+        return
+    for i in np.flatnonzero(addresses[:, 0]).tolist():
+        bitmaps = Pinned(addresses[i] + start // 8, n // 8, None)
+        planes = np.unpackbits(bitmap_rows(bitmaps), axis=1, bitorder="little")
+        out[i] = sum(plane << k + 1 for k, plane in enumerate(planes))
+        out[i] -= 2**form.bits - 1
+        block_scales = scales[i, start // MAX_BLOCK :]
+        unrotate(out[i], form.seed, form.round_, first=first_sign + start, factors=block_scales, out=out[i])
 
 
 # -- queries -------------------------------------------------------------------------------------------------------------------
@@ -258,9 +262,8 @@ def decode(form: Form, vector: Coded) -> Floats:
     """Decode a parsed payload into a dense vector. It is bit-identical on every processor, as scaling is done last."""
     out = np.empty(form.blocks.edges[-1], vector.tails.dtype)
     form.blocks.tails.scatter(out, vector.tails)
-    stack = Stack(form, [vector])
     for piece in form.blocks.pieces:
-        _decode_piece(out[piece.coordinates], stack, piece, vector.rows)
+        _decode_piece(form, out[piece.coordinates], vector, piece, vector.rows)
     return form.folding.unfold(out)
 
 
@@ -279,41 +282,40 @@ def decode_array(form: Form, out: Floats, vector: Coded, array: int, rows: Mask 
 
 
 def _decode_folded_array(form: Form, out: Floats, vector: Coded, array: int, rows: Mask | None, weight: float) -> None:
-    stack = Stack(form, [vector])
     start = 0
     for piece in form.blocks.pieces_of[array]:
         part = out[start : start + piece.size]
         start += piece.size
         if weight == 1:
-            _decode_piece(part, stack, piece, rows)
+            _decode_piece(form, part, vector, piece, rows)
         else:
             part[:] = 0
-            _add_piece(part, stack, np.array([weight]), piece, rows)
+            _add_piece(part, Stack(form, [vector]), np.array([weight]), piece, rows)
     out[start:] = weight * _tail(vector, array).astype(np.float64)
 
 
 def _tail(vector: Coded, array: int) -> Floats:
     """Return the entries of the array at this index that lie outside the blocks."""
-    lengths = vector.blocks.tails.lengths
-    start = lengths[:array].sum()
-    return vector.tails[start : start + lengths[array]]
+    return vector.tails[vector.blocks.tail_of(array)]
 
 
-def _decode_piece(out: Floats, stack: Stack, piece: Piece, rows: Mask | None) -> None:
-    """Decode a piece of a stack's only vector."""
-    values = stack.vectors[0].values(piece)
-    if values is not None:
-        out[:] = values
+def _decode_piece(form: Form, out: Floats, vector: Coded, piece: Piece, rows: Mask | None) -> None:
+    values = vector.values(piece)
+    if values is not None or not np.count_nonzero(vector.sent[piece.blocks]):
+        out[:] = 0 if values is None else values
         return
-    Unpacker(stack, piece, np.ones(1), out.dtype).write(out[None], 0)
+    planes = vector.planes_of(piece)
+    first = kernels.address(planes[0])
+    addresses = np.array([[first + k * planes.strides[0] for k in range(form.bits)]], np.uintp)
+    _unpack(form, out[None], addresses, vector.scales[None, piece.blocks].astype(out.dtype), 0, form.first_sign(piece))
     if rows is not None:
-        stack.form.blocks.untouched_in(piece, rows).clear(out)
+        form.blocks.untouched_in(piece, rows).clear(out)
 
 
 def exact_entries(form: Form, vector: Coded, array: int) -> Floats | None:
     """Return the entries of the array at this index if it was sent unquantised; otherwise None."""
     blocks = vector.blocks
-    if vector.sent[blocks.arrays == array].any():
+    if any(vector.sent[piece.blocks].any() for piece in blocks.pieces_of[array]):
         return None
     tail = _tail(vector, array)
     body = vector.exact.get(array, np.zeros(blocks.bodies.lengths[array], tail.dtype))
@@ -347,9 +349,7 @@ def _accumulate_folded(form: Form, out: Floats, vectors: Sequence[Coded], weight
     blocks = form.blocks
     touched = touched_rows(vectors)
     weights = np.broadcast_to(weights.reshape(len(vectors), -1), (len(vectors), blocks.edges.size - 1))
-    tails = blocks.tails.gather(out).astype(np.float64)
-    for vector, weight in zip(vectors, weights, strict=True):
-        tails += weight.repeat(blocks.tails.lengths) * vector.tails
+    tails = _with_tails(blocks.tails.gather(out).astype(np.float64), vectors, weights)
     blocks.tails.scatter(out, tails.astype(out.dtype))
     stack = Stack(form, vectors)
     for piece in blocks.pieces:
@@ -364,22 +364,43 @@ def touched_rows(vectors: Sequence[Coded]) -> Mask | None:
     return functools.reduce(np.logical_or, masks)
 
 
-@np.errstate(over="ignore", invalid="ignore")  # a strategy refuses a step that is not finite
-def folded_sum(stack: Stack, weights: Doubles, touched: Mask | None, dtype: np.dtype[np.floating], array: int) -> Floats:
-    """Return what `accumulate` adds in the array at an index, but folded. ``weights`` has shape (m, arrays)."""
-    blocks = stack.form.blocks
-    out = np.zeros(blocks.edges[array + 1] - blocks.edges[array], dtype)
-    start = 0
-    for piece in blocks.pieces_of[array]:
-        _add_piece(out[start : start + piece.size], stack, weights[:, array], piece, touched)
-        start += piece.size
-    if start < out.size:
-        tail = slice(int(blocks.tails.lengths[:array].sum()), int(blocks.tails.lengths[: array + 1].sum()))
-        total = np.zeros(out.size - start)
-        for vector, weight in zip(stack.vectors, weights[:, array], strict=True):
-            total += weight * vector.tails[tail]
-        out[start:] = total
-    return out
+class FoldedSum:
+    """What `accumulate` adds, but folded, and computed one array at a time. ``weights`` has shape (m, arrays)."""
+
+    def __init__(self, stack: Stack, weights: Doubles, dtype: np.dtype[np.floating]) -> None:
+        self._stack = stack
+        self._weights = weights
+        self._dtype = dtype
+        self._touched = touched_rows(stack.vectors)
+
+    @functools.cached_property
+    @np.errstate(over="ignore", invalid="ignore")  # a strategy refuses a step that is not finite
+    def _tails(self) -> Floats:
+        """The sum outside the blocks, of all arrays at once."""
+        blocks = self._stack.form.blocks
+        return _with_tails(np.zeros(blocks.tail_arrays.size), self._stack.vectors, self._weights).astype(self._dtype)
+
+    def of(self, array: int) -> Floats:
+        """Return the sum in the array at an index, as a new vector."""
+        blocks = self._stack.form.blocks
+        tail = self._tails[blocks.tail_of(array)]
+        if not blocks.pieces_of[array]:
+            return tail.copy()
+        out = np.zeros(blocks.edges[array + 1] - blocks.edges[array], self._dtype)
+        start = 0
+        with np.errstate(over="ignore", invalid="ignore"):
+            for piece in blocks.pieces_of[array]:
+                _add_piece(out[start : start + piece.size], self._stack, self._weights[:, array], piece, self._touched)
+                start += piece.size
+        out[start:] = tail
+        return out
+
+
+def _with_tails(total: Doubles, vectors: Sequence[Coded], weights: Doubles) -> Doubles:
+    """Add the weighted sum of the entries outside the blocks to ``total``, and return that."""
+    for vector, weight in zip(vectors, weights, strict=True):
+        total += weight.repeat(vector.blocks.tails.lengths) * vector.tails
+    return total
 
 
 def _add_piece(out: Floats, stack: Stack, weights: Doubles, piece: Piece, touched: Mask | None) -> None:
@@ -389,7 +410,7 @@ def _add_piece(out: Floats, stack: Stack, weights: Doubles, piece: Piece, touche
         total = np.zeros(piece.size, out.dtype)
         scales = quantised.plane_scales() * np.repeat(weights[quantised.rows], form.bits)[:, None]
         accumulate_block_signs(total, quantised.bitmaps, scales, piece.sizes)
-        unrotate(total, form.seed, form.round_, first=piece.first_sign, out=total)
+        unrotate(total, form.seed, form.round_, first=form.first_sign(piece), out=total)
         if touched is not None:
             form.blocks.untouched_in(piece, touched).clear(total)
         out += total

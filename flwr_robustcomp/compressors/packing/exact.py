@@ -29,7 +29,7 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.arraywise.folding import can_fold, sampled_places
-from flwr_robustcomp.compressors.coding.values import Values
+from flwr_robustcomp.compressors.coding.values import Values, as_view
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.packing.layout import is_floating
 
@@ -57,6 +57,7 @@ __all__ = [
 # -- statistics, masks and constants -------------------------------------------------------------------------------------------
 
 _PYTORCH = ("running_mean", "running_var")
+_NUMBER = re.compile(r"\d+(\.running_(mean|var))?")
 _BLOCK = 1 << 15
 _MASK_SAMPLE = 512
 _LARGE_PRIME = 2_147_483_647  # as a stride it does not line up with the rows of a matrix
@@ -76,10 +77,15 @@ def statistics_of(model: Mapping[str, Tensor | Values]) -> set[str]:
     """
     statistics = _named_statistics(model)
     for run, follows_weights in _vector_runs(model):
-        positive = [bool(model[name].min() >= 0) and bool(model[name].any()) for name in run]
+        positive = [_is_positive(model[name]) for name in run]
         for index in _variances(positive, follows_weights):
             statistics.update(run[index - 1 : index + 1])
     return statistics
+
+
+def _is_positive(vector: Tensor | Values) -> bool:
+    values = vector if isinstance(vector, np.ndarray) else as_view(vector.detach().cpu())
+    return is_non_negative(values) and bool(values.any())
 
 
 def possible_statistics(model: Mapping[str, Tensor | Values]) -> set[str]:
@@ -104,11 +110,13 @@ def _vector_runs(model: Mapping[str, Tensor | Values]) -> Iterator[tuple[list[st
 
     These may be BatchNorm layers. Nothing is yielded unless the arrays' names differ only by numbers, as in a plain list.
     """
-    if len({re.sub(r"\d+(\.running_(mean|var))?", "", name) for name in model}) != 1:
+    stems = (_NUMBER.sub("", name) for name in model)
+    first = next(stems, None)
+    if first is None or any(stem != first for stem in stems):
         return
     names, tensors = list(model), list(model.values())
     largest = max(math.prod(tensor.shape) for tensor in tensors)
-    lengths = [len(tensor) if tensor.ndim == 1 and is_floating(tensor) else 0 for tensor in tensors]
+    lengths = [tensor.shape[0] if tensor.ndim == 1 and is_floating(tensor) else 0 for tensor in tensors]
     stop = 0
     for length, group in itertools.groupby(lengths):
         start, stop = stop, stop + len(list(group))
@@ -135,8 +143,10 @@ def _variances(positive: Sequence[bool], follows_weights: bool) -> list[int]:
 def is_mask(tensor: Tensor) -> bool:
     """Whether an array holds exactly two distinct values, as attention and pruning masks do."""
     flat = tensor.detach().reshape(-1)
-    if len(flat) <= 2 or len(torch.unique(flat[torch.arange(_MASK_SAMPLE, device="cpu") * _LARGE_PRIME % len(flat)])) > 2:
-        return False  # a sample is enough to rule out weights
+    if len(flat) <= 2 or len(set(flat[:8].tolist())) > 2:  # the first entries rule out most weights
+        return False
+    if len(torch.unique(flat[torch.arange(_MASK_SAMPLE, device="cpu") * _LARGE_PRIME % len(flat)])) > 2:
+        return False  # and a sample those that begin with zeros
     low, high = flat.aminmax()
     return bool(low != high) and bool(((flat == low) | (flat == high)).all())
 
@@ -225,8 +235,10 @@ def can_fold_model(shapes: Sequence[Sequence[int]]) -> bool:
 
 
 def is_non_negative(values: npt.NDArray[Any]) -> bool:
-    """Whether no entry is negative or NaN. The first 64 entries are tested first, so most weight arrays fail quickly."""
-    return bool(values.flat[:64].min(initial=0) >= 0 and values.min(initial=0) >= 0)
+    """Whether no entry is negative or NaN. The first entries are tested first, so most weight arrays fail quickly."""
+    if not values.size:
+        return True
+    return bool(min(values.flat[:16].tolist()) >= 0 and values.min() >= 0)
 
 
 def _sampled(before: npt.NDArray[Any], after: npt.NDArray[Any], most: int | None = None) -> npt.NDArray[np.float64]:
@@ -249,15 +261,13 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2)
     A folded array counts with the two bits of its folded entries. The noise of folding cancels over the rounds, and
     `compressors.arraywise.folding` limits it.
     """
-    old, new = _sampled(before, after)
-    if is_non_negative(after) or (new.max() <= 0 and after.max() <= 0):
+    if is_non_negative(after) or (max(after.flat[:16].tolist()) <= 0 and after.max() <= 0):
         return True
+    if before is after:  # no update, and so no noise
+        return False
+    old, new = _sampled(before, after)
     noise = _noise(old, new, bits)
-    magnitudes = np.maximum(abs(old), abs(new))
-    changing = new != old
-    drowned = changing & (magnitudes < noise) & (old != 0) & (new != 0)
-    tiny = changing & (magnitudes < _TINY * noise)
-    if _share(drowned) > _MOST_DROWNED or _share(tiny) > _MOST_TINY or _decays(old, new, noise):
+    if _drowns_entries(old, new, noise) or _decays(old, new, noise):
         return True
     if after.ndim < 2 or not old.any():  # the first update of a low rank has small lines by chance
         return False
@@ -265,6 +275,16 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2)
     rows_after = after.reshape(len(after), -1)
     update = noise / _NOISE[bits]
     return _drowns_a_line(rows_before, rows_after, noise, update) or _drowns_a_line(rows_before.T, rows_after.T, noise, update)
+
+
+def _drowns_entries(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], noise: float) -> bool:
+    magnitudes = np.maximum(abs(old), abs(new))
+    below = magnitudes < noise
+    if _share(below) <= min(_MOST_DROWNED, _MOST_TINY):
+        return False
+    changing = below & (new != old)
+    drowned = changing & (old != 0) & (new != 0)
+    return _share(drowned) > _MOST_DROWNED or _share(changing & (magnitudes < _TINY * noise)) > _MOST_TINY
 
 
 @np.errstate(all="ignore")  # a line of zeros or infinities meets no condition
@@ -280,7 +300,7 @@ def _drowns_a_line(before: npt.NDArray[Any], after: npt.NDArray[Any], noise: flo
     columns = slice(None, None, max(1, width // _LINE_SAMPLE) | 1)
     new = after[:, columns].astype(np.float32)
     sizes = _root_mean_squares(new)
-    if not (sizes < _NEAR_NOISE * noise).any():
+    if not np.count_nonzero(sizes < min(_NEAR_NOISE * noise, _SMALL_LINE * sizes.max())):
         return False
     usual_size = np.median(sizes)
     small = np.flatnonzero(sizes < min(_NEAR_NOISE * noise, _SMALL_LINE * usual_size))
@@ -325,12 +345,15 @@ def is_decaying(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int) ->
 
 def _decays(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], noise: float) -> bool:
     with np.errstate(over="ignore", invalid="ignore", divide="ignore"):
+        is_near = abs((old - new) * (old + new)) < noise * noise
+        if _share(is_near) <= _MOST_DECAYING:
+            return False
         old_norm, new_norm = array_norm(old), array_norm(new)
         largest_factor = _DECAY
         if new_norm < old_norm:
             largest_factor *= new_norm / old_norm
         factors = new / old
-        within_noise = (factors > 0) & (abs((old - new) * (old + new)) < noise * noise)
+        within_noise = (factors > 0) & is_near
         falling = within_noise & (factors < largest_factor)
         rising = within_noise & (1 / factors < largest_factor)
     return _share(falling) - _share(rising) > _MOST_DECAYING
@@ -352,6 +375,8 @@ def is_replaced(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
     For example, a SCAFFOLD client receives a running sum and replies with an increment. The update is then larger than the
     increment, and its quantisation error would stay in the sum permanently.
     """
+    if before is after:
+        return False
     old, new = _sampled(before, after, most=after.size)
     with np.errstate(over="ignore", invalid="ignore"):
         return bool((old * (old - 2 * new)).sum() > 0)

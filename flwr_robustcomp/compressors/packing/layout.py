@@ -160,6 +160,11 @@ class Layout:
         return frozenset(self.order)
 
     @functools.cached_property
+    def numbers(self) -> Mapping[str, int]:
+        """The index of each compressed array among them, by name."""
+        return {slot.name: number for number, slot in enumerate(self.compressed)}
+
+    @functools.cached_property
     def dim(self) -> int:
         """Number of compressed coordinates, the paper's d."""
         return self.compressed[-1].stop

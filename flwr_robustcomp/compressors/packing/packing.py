@@ -20,6 +20,7 @@ from flwr_robustcomp.compressors import Arraywise, ByShape, Choice, Compressor, 
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.base import Composed
 from flwr_robustcomp.compressors.choice import is_matrix
+from flwr_robustcomp.compressors.coding.masks import Doubles
 from flwr_robustcomp.compressors.ops.norms import squares
 from flwr_robustcomp.compressors.packing.exact import unquantised_arrays
 from flwr_robustcomp.compressors.packing.layout import (
@@ -45,6 +46,7 @@ __all__ = [
     "Span",
     "compress_rows",
     "compress_spans",
+    "contractions",
     "decompress_rows",
     "decompress_spans",
     "keeping_zeros",
@@ -425,5 +427,11 @@ def measured_deltas(
             if residuals is None:
                 residuals = rows - decompress_rows(payloads, spans, rows.dtype)
             lost = squares(residuals.numpy())
-            deltas = np.where((scale == 0) & (lost == 0), 1.0, 1.0 - lost / scale).tolist()
+            deltas = contractions(lost, scale)
     return deltas
+
+
+@np.errstate(divide="ignore", invalid="ignore", over="ignore")
+def contractions(lost: Doubles, scale: Doubles) -> list[float]:
+    """Return the factors of `measured_deltas`, given the squared norms of the errors and of the vectors."""
+    return cast("list[float]", np.where((scale == 0) & (lost == 0), 1.0, 1.0 - lost / scale).tolist())

@@ -35,6 +35,8 @@ def padding_of(before: Values, after: Values) -> Padding:
     for axis in range(after.ndim if after.size else 0):
         slices = after.swapaxes(0, axis)
         mask = slices.T[(0,) * (after.ndim - 1)] == 0  # one entry of each slice rules out most of them
+        if not np.count_nonzero(mask):
+            continue
         mask[mask] = ~slices[mask].any(axis=tuple(range(1, after.ndim)))
         if before.swapaxes(0, axis)[mask].any():
             padding[axis] = mask
@@ -48,4 +50,4 @@ def padding_of(before: Values, after: Values) -> Padding:
 
 def is_weight_matrix(values: Values) -> bool:
     """Whether zero slices in this array suggest padding. In vectors, tiny arrays and counts they are ordinary values."""
-    return sum(side > 1 for side in values.shape) > 1 and values.size >= SMALL_ARRAY and not is_non_negative(values)
+    return values.size >= SMALL_ARRAY and max(values.shape) < values.size and not is_non_negative(values)

@@ -25,8 +25,11 @@ def as_loaded(received: Values, trained: Values) -> Values:
     Loading float32 into a half-precision model rounds it. Measured from the received weights, each update would hold that
     rounding, and so undo every step that is smaller than the spacing of the node's numbers.
     """
-    if received.dtype != np.float32 or (trained.flat[:16].view(np.uint32) & _BEYOND_HALVES).any():
+    if received.dtype != np.float32:
         return received
+    for bits in trained.flat[:16].view(np.uint32).tolist():
+        if bits & _BEYOND_HALVES:
+            return received
     places = sampled_places(received.size)
     before = received.take(places).astype(np.float64)
     after = trained.take(places).astype(np.float64)

@@ -286,7 +286,7 @@ class UpdateReceiver:
         self.asked_at = time.monotonic()
 
     def _layout(self, arrays: ArrayRecord) -> Layout:
-        return self.packing.layout(wire.shared_tensors(arrays)).with_app_dtypes(wire.npy.shared_model(arrays).app_dtypes)
+        return wire.npy.shared_model(arrays).layout(self.packing.uncompressed)
 
     def _request(self, server_round: int, arrays: ArrayRecord, requests: Mapping[int, Metadata]) -> RoundRequest:
         model = wire.shared_tensors(arrays)

@@ -47,7 +47,8 @@ from flwr_robustcomp.strategies.replies.checks import (
     training_limits,
 )
 from flwr_robustcomp.strategies.report import Reason, Rejection
-from flwr_robustcomp.wire.flower import LOG, Metadata
+from flwr_robustcomp.wire.flower import LOG, Metadata, with_content
+from flwr_robustcomp.wire.flower.containers import content_of, records_in
 from flwr_robustcomp.wire.privacy import Spent
 
 __all__ = [
@@ -341,7 +342,7 @@ def _inflate(content: RecordDict, size: Size, limits: Limits) -> dict[str, int]:
     """Decode a reply's deflated arrays in place, if it then keeps its size limits. Return the bytes saved, by record."""
     deflated = {
         key: arrays
-        for key, record in content.array_records.items()
+        for key, record in records_in(content, ArrayRecord).items()
         if (arrays := {name: array for name, array in record.items() if array.stype == wire.deflated.STYPE})
     }
     if not deflated:
@@ -368,14 +369,9 @@ def _packed_integers(arrays: ArrayRecord, expected: RoundRequest) -> ArrayRecord
 
 def _without_model(message: Message, arrays: ArrayRecord) -> Message:
     """Return a copy of a reply without the model and the plugin's records, so that their bytes can be freed."""
-    rest = object.__new__(type(message))
-    content = message.content.copy()
-    vars(rest).update(vars(message))  # `copy.copy` would go through the slower pickle protocol
     ours = (wire.NORM_RECORD, wire.exact.RECORD, wire.release.RECORD, wire.choice.RECORD, wire.privacy.RECORD)
-    for name in [name for name, record in content.items() if record is arrays or name in ours]:
-        del content[name]
-    rest.content = content
-    return rest
+    rest = {name: record for name, record in message.content.items() if record is not arrays and name not in ours}
+    return with_content(message, content_of(rest))
 
 
 def _model_and_metrics(size: Size, key: str) -> tuple[str, Mapping[str, Any]]:

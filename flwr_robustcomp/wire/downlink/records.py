@@ -25,6 +25,7 @@ from flwr_robustcomp.kernels.library import each_array
 from flwr_robustcomp.wire import npy
 from flwr_robustcomp.wire.downlink.config import Form
 from flwr_robustcomp.wire.downlink.replica import Added, Change, Part, Replaced, Replica, compact, plus
+from flwr_robustcomp.wire.flower.containers import config_in, records_in
 from flwr_robustcomp.wire.flower.sent_as import SentAs
 from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.packed import unpack_values
@@ -78,6 +79,9 @@ RESEND = "robustcomp.resend"
 
 UNPACKED = " (raised after the model was unpacked)"
 """Suffix that the client mod adds to an app's errors, so the server knows that a missing mod did not cause them."""
+
+_AT_ONCE = 1 << 20
+"""A node decodes small arrays together, up to so many bytes."""
 
 Version = Annotated[int, Field(ge=0, lt=2**32)]
 """The version number of the model copy that server and nodes share. It also seeds the random rotation, hence 32 bits."""
@@ -205,7 +209,7 @@ def narrow_dtypes(replica: Replica) -> tuple[str, ...]:
 
 def array_bytes(content: RecordDict | ArrayRecord) -> int:
     """Return the bytes of Array data in a message's content, or in one record."""
-    records = [content] if isinstance(content, ArrayRecord) else list(content.array_records.values())
+    records = [content] if isinstance(content, ArrayRecord) else records_in(content, ArrayRecord).values()
     return sum(len(array.data) for record in records for array in record.values())
 
 
@@ -215,7 +219,7 @@ def objects_of(content: RecordDict) -> int:
     A record whose arrays travel joined into one counts as a single Array.
     """
     sizes = []
-    for record in content.array_records.values():
+    for record in records_in(content, ArrayRecord).values():
         sizes += [array_bytes(record)] if isinstance(record, SentAs) else [len(array.data) for array in record.values()]
     return sum(1 - size // -(5 << 20) for size in sizes)
 
@@ -241,7 +245,7 @@ def arrays_digest(arrays: ArrayRecord) -> str:
 
 def has_downlink(content: RecordDict) -> bool:
     """Whether a message has a compressed model, or a dense one that the node is asked to keep."""
-    return HEADER in content or wire.offer.KEEP in content.get(wire.ROUND_RECORD, ())
+    return HEADER in content or wire.offer.KEEP in config_in(content, wire.ROUND_RECORD)
 
 
 def read_changes(arrays: Mapping[str, Array], header: Header) -> list[dict[str, Array]]:
@@ -270,18 +274,35 @@ def read_change(arrays: Mapping[str, Array], replica: Replica) -> Replica:
 
 
 def arrays_after(changes: Sequence[Mapping[str, Array]], replica: Replica) -> Iterator[Replica]:
-    """Apply untrusted changes as `read_change` does, but yield each array of the result by itself, in the model's order."""
+    """Apply untrusted changes as `read_change` does, but yield the result a few arrays at a time, in the model's order."""
     names = replica.values.keys() if replica.version or not changes else changes[0].keys()
     for change in changes:
         for name in change.keys() - names:
             raise WireError(f"the replica has no array {name[:64]!r}")
-    for name in names:
-        one = Replica.empty()
-        if replica.version:
-            one = Replica(replica.version, {name: replica.values[name]}, {name: replica.dtypes[name]})
+    known = replica.values if replica.version else {}
+    for group in _groups({name: known[name].nbytes if known else len(changes[0][name].data) for name in names}):
+        part = Replica.empty()
+        if known:
+            part = Replica(
+                replica.version, {name: known[name] for name in group}, {name: replica.dtypes[name] for name in group}
+            )
         for change in changes:
-            one = read_change({name: change[name]} if name in change else {}, one)
-        yield one
+            part = read_change({name: change[name] for name in group if name in change}, part)
+        yield part
+
+
+def _groups(sizes: Mapping[str, int]) -> Iterator[list[str]]:
+    """Yield the names of consecutive arrays with up to `_AT_ONCE` bytes together, or that of a larger one by itself."""
+    group: list[str] = []
+    total = 0
+    for name, size in sizes.items():
+        if group and total + size > _AT_ONCE:
+            yield group
+            group, total = [], 0
+        group.append(name)
+        total += size
+    if group:
+        yield group
 
 
 def part_of(array: Array, name: str, replica: Replica) -> Part:
@@ -404,11 +425,11 @@ def read_reference(array: Array) -> str | None:
 
 def reference_digests(arrays: Mapping[str, Array]) -> dict[str, str]:
     """Return the digests of the references among some Arrays, by their names."""
-    digests = {name: read_reference(array) for name, array in arrays.items()}
+    digests = {name: read_reference(array) for name, array in arrays.items() if array.stype == _REFERENCE_STYPE}
     return {name: digest for name, digest in digests.items() if digest is not None}
 
 
 def references_in(content: RecordDict) -> frozenset[str]:
     """Return the digests of the arrays that a message only refers to."""
-    records = content.array_records.values()
+    records = records_in(content, ArrayRecord).values()
     return frozenset(digest for record in records for digest in reference_digests(record).values())

@@ -12,11 +12,11 @@ import functools
 import logging
 import pkgutil
 import sys
-from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Mapping
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from flwr.app import Array, Context, Error, Message, Metadata, RecordDict
+from flwr.app import Context, Error, Message, Metadata, RecordDict
 from flwr.common import (
     Code,
     EvaluateIns,
@@ -34,6 +34,7 @@ from flwr.serverapp.strategy import Result, Strategy
 
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.wire.flower.containers import private_copy, shallow_copy
 from flwr_robustcomp.wire.flower.versions import TESTED, flower_version, is_newer_than_tested
 
 __all__ = [
@@ -214,40 +215,23 @@ def answering(reply: Message, first: Mapping[str, Metadata]) -> Message:
 
 def with_content(message: Message, content: RecordDict) -> Message:
     """Return a shallow copy of a message with its content replaced."""
-    other = copy.copy(message)
+    other = shallow_copy(message)
     other.content = content
     return other
 
 
-def private_copy(content: RecordDict) -> RecordDict:
-    """Copy the containers of a message's content, so that one node's changes are invisible to other nodes.
-
-    The Arrays' immutable bytes are shared, because copying a model for each node is what makes Flower's simulation slow.
-    """
-    copied = content.copy()
-    _entries(copied).update({key: _private_record(record) for key, record in content.items()})
-    return copied
-
-
-def _private_record(record: Any) -> Any:
-    copied = record.copy()
-    _entries(copied).update({name: copy.copy(value) for name, value in record.items() if isinstance(value, Array | list)})
-    return copied
-
-
-def _entries(record: Any) -> MutableMapping[str, Any]:
-    """Return the dict behind a record, which takes values without checking them again; failing that, the record."""
-    entries = vars(record).get("_data")
-    return entries if isinstance(entries, dict) else record
-
-
 def allow_time_to_end(seconds: float) -> None:
     """Set Flower's forced-exit timeout to ``max(seconds, 5)``, so that a node's process has time to save its state."""
-    module, name = internal("flwr.supercore.exit.exit:"), "FORCE_EXIT_TIMEOUT_SECONDS"
+    module, name = _exit_module(), "FORCE_EXIT_TIMEOUT_SECONDS"
     if isinstance(getattr(module, name, None), int | float):
         setattr(module, name, max(seconds, 5.0))
     else:
         warn_once(name, "a node may lose a large state between rounds")
+
+
+@functools.cache
+def _exit_module() -> object:
+    return internal("flwr.supercore.exit.exit:")
 
 
 def server_context(run_id: int, run_config: dict[str, str | int | float | bool]) -> Context:

@@ -46,18 +46,22 @@ def callers(package: str, functions: Collection[str]) -> Iterator[tuple[str, obj
     """
     frame = inspect.currentframe()
     while frame is not None:
-        module = str(frame.f_globals.get("__name__", ""))
-        if frame.f_code.co_name in functions and f"{module}.".startswith(f"{package}."):
+        if frame.f_code.co_name in functions and f"{frame.f_globals.get('__name__')}.".startswith(f"{package}."):
             yield frame.f_code.co_name, frame.f_locals.get("self")
         frame = frame.f_back
 
 
 def inner_mods() -> Iterator[object]:
     """Yield the mods that a ClientApp lists after the one that is running. Flower chains them as closures."""
-    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
-    link = next((frame.f_locals for frame in frames if frame.f_code.co_name == "new_ffn"), {})
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != "new_ffn":
+        frame = frame.f_back
+    link = {} if frame is None else frame.f_locals
     while getattr(link.get("_ffn"), "__name__", None) == "new_ffn":
-        link = dict(inspect.getclosurevars(link["_ffn"]).nonlocals)
+        inner = link["_ffn"]
+        link = {
+            name: cell.cell_contents for name, cell in zip(inner.__code__.co_freevars, inner.__closure__ or (), strict=True)
+        }
         yield link.get("_mod")
 
 

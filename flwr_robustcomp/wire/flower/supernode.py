@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 from itertools import pairwise
@@ -21,8 +22,12 @@ _OPTIONS = ("--runtime-api-address", "--clientappio-api-address")
 
 def is_deployed() -> bool:
     """Whether this is the ClientApp process of a SuperNode, and not a simulation."""
-    command = Path(sys.argv[0] if sys.argv else "").stem
-    return command == "flwr-clientapp" or any(callers("flwr.supernode", {"run_clientapp"}))
+    return _stem(sys.argv[0] if sys.argv else "") == "flwr-clientapp" or any(callers("flwr.supernode", {"run_clientapp"}))
+
+
+@functools.lru_cache(maxsize=1)
+def _stem(command: str) -> str:
+    return Path(command).stem
 
 
 def supernode_address() -> str | None:

@@ -15,7 +15,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.update import Reply
-from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, RandomK, Sign, TopK
+from flwr_robustcomp.compressors import QSGD, Arraywise, Compressor, Identity, L1Sign, RandomK, Sign, TopK
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
@@ -135,6 +135,23 @@ def test_the_measured_delta_is_told_where_it_is_asked_for(compressor: Compressor
         assert dict(answer.content["metrics"]) == {"num-examples": 3, DELTA_METRIC: pytest.approx(wanted, abs=1e-6)}
         if feedback:
             p = flat(STEP).double() + p - _sent(answer)
+
+
+@pytest.mark.usefixtures("small_groups")
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64], ids=str)
+def test_an_update_that_is_encoded_in_groups_tells_the_delta_of_the_whole(dtype: torch.dtype) -> None:
+    generator = torch.Generator().manual_seed(0)
+    shapes = {"first": (90, 100), "bias": (90,), "second": (70, 130), "third": (9000,)}
+    model, step = ({name: torch.randn(shape, generator=generator).to(dtype) for name, shape in shapes.items()} for _ in "wx")
+    step["second"][10:60] = 0
+    message = request(model)
+    message.content = wire.offer.with_offer(message.content, {wire.offer.READS: wire.stype_of(Arraywise())})
+    answer = app(lambda w: step, [CompressionMod(Arraywise(), reply="update", report_delta=True)])(message, node())
+    compressor, payload = wire.unpack_trusted(replied(answer)[wire.MODEL_ARRAY], list(shapes.values()))
+    x = torch.cat([array.flatten().double() for array in step.values()])
+    wanted = 1 - float((compressor.decompress(payload).double() - x).square().sum() / x.square().sum())
+    assert 0.8 < wanted < 0.95
+    assert answer.content["metrics"][DELTA_METRIC] == pytest.approx(wanted, abs=1e-6)
 
 
 def test_a_delta_travels_alone_where_there_are_no_metrics_and_not_at_all_where_it_is_not_finite() -> None:

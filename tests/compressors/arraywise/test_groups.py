@@ -32,6 +32,11 @@ def test_the_bytes_are_equal(seed, small_groups):
         return np.concatenate(arrays[group.start : group.stop])
 
     moved = {number for number, array in enumerate(arrays) if array.any()}
-    assert compressor.encode_in_groups(read, moved, dtype) == compressor.encode_values(np.concatenate(arrays), dtype)
+    sent = []
+    encoded = compressor.encode_in_groups(read, moved, dtype, sent.append)
+    assert encoded == compressor.encode_values(np.concatenate(arrays), dtype)
+    if dtype == "float32" or compressor.folds == 1:  # else the sums of a fold that travel exactly are rounded once more
+        whole = np.concatenate(sent[::-1])
+        np.testing.assert_array_equal(whole, compressor.decode_values(*encoded, whole.shape, dtype))
     assert sorted(number for group in groups for number in group) == list(range(len(shapes)))
     assert all(len(group) == 1 or sum(arrays[number].size for number in group) <= small_groups for group in groups)
