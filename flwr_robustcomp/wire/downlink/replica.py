@@ -29,6 +29,7 @@ from flwr_robustcomp.compressors.coding.values import (
     is_finite,
     narrowed,
     numpy_dtype,
+    values_in_bytes,
     widened,
 )
 from flwr_robustcomp.compressors.coding.zeros import read_zeros, write_zeros
@@ -75,21 +76,19 @@ def is_fast(digest: str) -> bool:
 
 def fingerprint(tensor: Tensor) -> int:
     """Return a hash of an array's bytes, to notice that it has changed. It has 63 bits, and is at least 2**32."""
-    return xxhash.xxh3_64_intdigest(_bytes_of(_kept(tensor))) >> 1 | 1 << 32
+    return xxhash.xxh3_64_intdigest(values_in_bytes(tensor.reshape(-1))) >> 1 | 1 << 32
 
 
 def compact(values: Values, dtype: str) -> Values:
     """Return an array as the replica stores it: in the model's ``dtype``, unless that would change a bit of its values."""
-    if dtype_name(values.dtype) == dtype:
-        return values
     narrow = narrowed(values, dtype)
-    if np.array_equal(widened(narrow).view(np.uint32), values.view(np.uint32)):
+    if narrow is values or np.array_equal(widened(narrow).view(np.uint32), values.view(np.uint32)):
         return narrow
     return values
 
 
 def _kept(tensor: Tensor) -> Values:
-    return as_view(tensor if tensor.is_cpu and not tensor.requires_grad else tensor.detach().cpu())
+    return as_view(tensor.detach().cpu())
 
 
 def _is_compressible(tensor: Tensor) -> bool:
@@ -266,12 +265,12 @@ def change_of(model: Mapping[str, Tensor], replica: Replica, compressors: Mappin
     """
 
     def part_for(name: str) -> Part | None:
-        tensor = model[name]
+        tensor = model[name].detach()
         if name in replica.values and same_values(replica.values[name], _kept(tensor)):
             return None
         added = None
         if name in compressors:
-            added = _packed(tensor.detach(), replica.arrays.get(name), peaks.get(name, 0.0), compressors[name])
+            added = _packed(tensor, replica.arrays.get(name), peaks.get(name, 0.0), compressors[name])
         return added or Replaced.by(tensor)
 
     peaks = replica.peaks if compressors else {}
@@ -291,7 +290,7 @@ def change_to(
 
 def packed_sizes(model: Mapping[str, Tensor], compressor: Compressor, uncompressed: Sequence[str]) -> dict[str, int]:
     """Return each array's compressed size in bytes. Omit arrays that are non-finite, must stay exact or would not shrink."""
-    exact = _exact_arrays(model, model, uncompressed)
+    exact = _exact_arrays(model, uncompressed)
     floating = {name: x for name, x in model.items() if name not in exact and x.numel() and is_finite(x.detach().reshape(-1))}
     sizes = {name: compressor.encoded_size(x.numel(), x.dtype) for name, x in floating.items()}
     return {name: size for name, size in sizes.items() if size < model[name].nbytes}
@@ -316,22 +315,19 @@ def lossy_arrays(
         before, after = replica.values[name], _kept(model[name])
         return name in decaying or (is_fragile(before, after, bits) and bool(before.any() or after.any()))
 
-    exact = unquantised_arrays(shapes, shapes.keys() - resting, fragile).union(resting)
-    large = [name for name in shapes if name not in exact]
-    exact = _exact_arrays(large, model, uncompressed)
-    return [name for name in large if name not in exact]
+    exact = unquantised_arrays(shapes, shapes.keys() - resting, fragile).union(resting, _exact_arrays(model, uncompressed))
+    return [name for name in shapes if name not in exact]
 
 
-def _exact_arrays(names: Collection[str], model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> set[str]:
-    """Return those of a model's ``names`` whose arrays the server sends exactly.
+def _exact_arrays(model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> set[str]:
+    """Return the names of the arrays that the server sends exactly.
 
     These are non-floating arrays, and those that match a pattern in ``uncompressed``. If there is any pattern, running
     statistics and masks are included too.
     """
-    exact = {name for name in names if not _is_compressible(model[name]) or any(fnmatchcase(name, p) for p in uncompressed)}
-    if uncompressed and names:
-        exact |= statistics_of(model).intersection(names)
-        exact |= {name for name in names if name not in exact and is_mask(model[name])}
+    exact = {name for name, x in model.items() if not _is_compressible(x) or any(fnmatchcase(name, p) for p in uncompressed)}
+    if uncompressed:
+        exact |= statistics_of(model) | {name for name, x in model.items() if name not in exact and is_mask(x)}
     return exact
 
 
