@@ -63,7 +63,10 @@ def inner_mods() -> Iterator[object]:
     """Yield the mods that a ClientApp lists after the one that is running. Flower chains them as closures."""
     link = next((frame.f_locals for frame in _calls_of({"new_ffn"})), {})
     while getattr(link.get("_ffn"), "__name__", None) == "new_ffn":
-        link = dict(inspect.getclosurevars(link["_ffn"]).nonlocals)
+        inner = link["_ffn"]
+        link = {
+            name: cell.cell_contents for name, cell in zip(inner.__code__.co_freevars, inner.__closure__ or (), strict=True)
+        }
         yield link.get("_mod")
 
 
