@@ -91,11 +91,11 @@ class RobustCompressed(CompressedStrategy):
         It is the default with a stage that clips norms; otherwise "equal" is. "examples" lifts the cap, even beside
         declared sizes; a Byzantine node that passes the filters can then take all the weight.
     filters : str or Filter or Stage or sequence of them
-        Replaces the whole defence (docs/reference/aggregation.md#filters); to change one part, use ``stages``. Give filters and
+        Replaces the whole defence (docs/reference/strategies.md#filters); to change one part, use ``stages``. Give filters and
         then stages in their order, as names or import paths joined by "+", or as objects. "" is none. Each inherits ``trim``
         unless it sets its own. They run behind the ``length_screen``, except as a scenario's baseline.
     stages : mapping, optional
-        Changes to single stages of the defence, by name (docs/reference/aggregation.md#change-a-stage). False removes a stage,
+        Changes to single stages of the defence, by name (docs/reference/defence.md#change-a-stage). False removes a stage,
         and a mapping sets its parameters, as in ``{"catch-up": False, "reputation": {"memory": 0.9}}``. Your own `Stage`, or
         its import path, replaces the stage of that name, or else is added at the end.
     rule : str or Rule

@@ -41,7 +41,7 @@ class OwnSuspects:
             last_round, stage = self.momentum
             setting = self.without_stage(stage)
             if setting is None:
-                setting = f"a run without {printable(stage, 64)}, see docs/reference/aggregation.md#change-a-stage"
+                setting = f"a run without {printable(stage, 64)}, see docs/reference/defence.md#change-a-stage"
             if 0 <= round_ - last_round <= RECENT:
                 suspects.append(f"momentum (test it with {setting})")
         if self.lossy and self.lossless is not None:
