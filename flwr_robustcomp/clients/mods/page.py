@@ -20,6 +20,7 @@ from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import forked_torch, generator, global_random_state, set_global_random_state, torch_random_state
 from flwr_robustcomp.wire.flower import LOG, addressed
+from flwr_robustcomp.wire.flower.containers import records_in
 
 __all__ = ["FULL_BATCH", "PAGE", "wants_full_batch"]
 
@@ -178,7 +179,7 @@ def wants_full_batch(message: Message) -> bool:
     ... def train(message, context):
     ...     batch_size = 10_000 if wants_full_batch(message) else 32
     """
-    return any(record.get(FULL_BATCH) is True for record in message.content.config_records.values())
+    return any(record.get(FULL_BATCH) is True for record in records_in(message.content, ConfigRecord).values())
 
 
 @contextmanager

@@ -47,7 +47,7 @@ def callers(package: str, functions: Collection[str]) -> Iterator[tuple[str, obj
     """
     for frame in _calls_of(functions):
         if f"{frame.f_globals.get('__name__')}.".startswith(f"{package}."):
-            yield frame.f_code.co_name, frame.f_locals.get("self")
+            yield frame.f_code.co_name, _locals_of(frame).get("self")
 
 
 def _calls_of(functions: Collection[str]) -> Iterator[FrameType]:
@@ -59,9 +59,18 @@ def _calls_of(functions: Collection[str]) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
+def _locals_of(frame: FrameType) -> dict[str, Any]:
+    """Return a function's variables. Before Python 3.13 its frame would keep a copy of them, and with it an old model."""
+    kept = frame.f_locals
+    variables = dict(kept)
+    if isinstance(kept, dict):
+        kept.clear()
+    return variables
+
+
 def inner_mods() -> Iterator[object]:
     """Yield the mods that a ClientApp lists after the one that is running. Flower chains them as closures."""
-    link = next((frame.f_locals for frame in _calls_of({"new_ffn"})), {})
+    link = next((_locals_of(frame) for frame in _calls_of({"new_ffn"})), {})
     while getattr(link.get("_ffn"), "__name__", None) == "new_ffn":
         inner = link["_ffn"]
         link = {
@@ -74,13 +83,15 @@ def old_servers_rounds() -> object:
     """Return the number of rounds for which the old API's calling server runs; None outside it. No strategy is told that."""
     for frame in _calls_of({"fit"}):
         if str(frame.f_globals.get("__name__")).startswith("flwr.server."):
-            return frame.f_locals.get("num_rounds")
+            return _locals_of(frame).get("num_rounds")
     return None
 
 
 def rounds_of_starts(kind: type) -> list[object]:
     """Return ``num_rounds``, or None, for each calling ``start`` method of an object of this class, innermost first."""
-    return [frame.f_locals.get("num_rounds") for frame in _calls_of({"start"}) if isinstance(frame.f_locals.get("self"), kind)]
+    return [
+        _locals_of(frame).get("num_rounds") for frame in _calls_of({"start"}) if isinstance(_locals_of(frame).get("self"), kind)
+    ]
 
 
 def local_of(error: BaseException, kind: type[T]) -> T | None:
@@ -97,8 +108,8 @@ def pending_aggregates() -> list[ArrayRecord | Parameters]:
     """
     for frame in _calls_of({"aggregate_train", "aggregate_fit"}):
         if str(frame.f_globals.get("__name__")).startswith("flwr."):
-            models = [value for value in frame.f_locals.values() if isinstance(value, ArrayRecord | Parameters)]
-            if not models and not hasattr(frame.f_locals.get("self"), "strategy"):  # a wrapper has none yet
+            models = [value for value in _locals_of(frame).values() if isinstance(value, ArrayRecord | Parameters)]
+            if not models and not hasattr(_locals_of(frame).get("self"), "strategy"):  # a wrapper has none yet
                 warn_once(frame.f_code.co_qualname, 'with reply = "update", your override must subtract the aggregate itself')
             return models
     return []
@@ -127,7 +138,7 @@ def loops_timeout() -> float | None:
     askers_callers = itertools.islice(traceback.walk_stack(inspect.currentframe()), 2, None)
     for frame, _ in askers_callers:
         if frame.f_code is code:
-            timeout: float | None = frame.f_locals.get("timeout")
+            timeout: float | None = _locals_of(frame).get("timeout")
             return timeout
         is_ours = str(frame.f_globals.get("__name__")).startswith("flwr_robustcomp.")
         if is_ours and frame.f_code.co_name not in _PASSING_ON:
