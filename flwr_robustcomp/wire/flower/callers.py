@@ -89,9 +89,8 @@ def old_servers_rounds() -> object:
 
 def rounds_of_starts(kind: type) -> list[object]:
     """Return ``num_rounds``, or None, for each calling ``start`` method of an object of this class, innermost first."""
-    return [
-        _locals_of(frame).get("num_rounds") for frame in _calls_of({"start"}) if isinstance(_locals_of(frame).get("self"), kind)
-    ]
+    calls = map(_locals_of, _calls_of({"start"}))
+    return [variables.get("num_rounds") for variables in calls if isinstance(variables.get("self"), kind)]
 
 
 def local_of(error: BaseException, kind: type[T]) -> T | None:

@@ -27,8 +27,8 @@ def test_a_run_frees_the_model_of_the_round_before():
         alive.append(sum(model() is not None for model in models[1:]))  # the caller holds the first one
         models.append(weakref.ref(arrays))
 
-    client = app(lambda model: {"w": model["w"] + torch.linspace(-1, 1, 5000)}, [configured_mod])
+    client = app(lambda model: {"w": model["w"] + torch.linspace(-1, 1, 50_000)}, [configured_mod])
     with InProcessGrid(client, 3) as grid:
         strategy = configured_strategy(FedAvg(fraction_evaluate=0.0), {})
-        strategy.start(grid, to_arrays({"w": torch.zeros(5000)}), 3, evaluate_fn=evaluate)
+        strategy.start(grid, to_arrays({"w": torch.zeros(50_000)}), 3, evaluate_fn=evaluate)
     assert alive == [0, 0, 0, 0]
