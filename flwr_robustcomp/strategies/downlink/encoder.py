@@ -44,6 +44,7 @@ from flwr_robustcomp.wire.downlink.records import (
     shares_data,
 )
 from flwr_robustcomp.wire.flower import LOG, Metadata, addressed, answering, sent_again
+from flwr_robustcomp.wire.flower.containers import records_in
 
 __all__ = ["DownlinkEncoder", "DownlinkState", "Sent", "Traffic"]
 
@@ -251,7 +252,7 @@ class DownlinkEncoder:
         if plain and self._packs(arrays):
             step = None if hides_step and self.negotiates else longest_step
             forms = self._pack_model(arrays, step, self._first_choice(arrays, folded or {}, step_gain))
-            with_arrays = sum(bool(sent.plain.array_records) for sent in every)
+            with_arrays = sum(bool(records_in(sent.plain, ArrayRecord)) for sent in every)
             self.traffic.forms.update([*forms, *[Form.DENSE] * (with_arrays - len(forms))])
         packed = [sent.message for sent in every]
         self.traffic.count(packed, plain)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from flwr.app import Array, Message, MetricRecord, RecordDict
+from flwr.app import Array, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp._internal.signatures import signature_of
@@ -14,6 +14,7 @@ from flwr_robustcomp.strategies.flower.stopping import ends_run, is_own_error
 from flwr_robustcomp.strategies.replies.checks import Metrics, common_to_most, shown
 from flwr_robustcomp.strategies.replies.metrics import MetricBound, all_finite, filled_contents, finite_metrics, median_metrics
 from flwr_robustcomp.wire.flower import LOG, private_copy, warn_once, with_content
+from flwr_robustcomp.wire.flower.containers import records_in
 from flwr_robustcomp.wire.npy import record_of
 
 __all__ = [
@@ -117,7 +118,7 @@ def bounded(result: MetricRecord, contents: Sequence[RecordDict], weight_key: st
 
 def _flags(content: RecordDict) -> Metrics:
     """Return a reply's booleans as numbers. The old API allows them as metrics, and a mean counts them."""
-    entries = (entry for record in content.config_records.values() for entry in record.items())
+    entries = (entry for record in records_in(content, ConfigRecord).values() for entry in record.items())
     return {name: float(value) for name, value in entries if isinstance(value, bool)}
 
 

@@ -34,6 +34,7 @@ from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG, Metadata, addressed
 from flwr_robustcomp.wire.flower.announced import DownloadLimit
+from flwr_robustcomp.wire.flower.containers import records_in
 
 __all__ = ["UpdateReceiver", "model_in", "models_in", "same_model", "with_round"]
 
@@ -92,7 +93,8 @@ def _records_beside(messages: Sequence[Message], models: Mapping[int, ArrayRecor
     beside: dict[str, ArrayRecord] = {}
     for message in {id(message.content): message for message in messages}.values():
         model = models[message.metadata.dst_node_id]
-        beside |= {name: record for name, record in message.content.array_records.items() if not same_model(record, model)}
+        records = records_in(message.content, ArrayRecord)
+        beside |= {name: record for name, record in records.items() if not same_model(record, model)}
     return beside
 
 

@@ -46,7 +46,10 @@ def content_of(records: Mapping[str, ArrayRecord | ConfigRecord | MetricRecord])
 
 
 def records_in(content: RecordDict, kind: type[Record]) -> dict[str, Record]:
-    """Return the records of one kind by their keys, in a new dictionary."""
+    """Return the records of one kind by their keys, in a new dictionary.
+
+    Each of Flower's own views refers to itself, and so keeps the content's model alive until Python collects cycles.
+    """
     return {key: record for key, record in content.items() if isinstance(record, kind)}
 
 
