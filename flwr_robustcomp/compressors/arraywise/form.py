@@ -88,6 +88,17 @@ def quantise(y: Floats, bits: int, *, least_error: bool, sizes: Sequence[int] = 
     return planes, np.minimum(energies / np.where(products > 0, projections, 1.0), _MAX_GAIN * projections)
 
 
+def _quantise_by_size(y: Floats, bits: int, sizes: list[int], *, least_error: bool) -> tuple[Planes, Doubles]:
+    """Like `quantise`, whose time grows with each change of the block size. So the blocks are sorted for it."""
+    descending = sorted(sizes, reverse=True)
+    if sizes == descending:
+        return quantise(y, bits, least_error=least_error, sizes=sizes)
+    lengths = np.array(sizes)
+    blocks, words = (np.argsort(-keys, kind="stable") for keys in (lengths, lengths.repeat(lengths // WORD)))
+    planes, norms = quantise(y.reshape(-1, WORD)[words].ravel(), bits, least_error=least_error, sizes=descending)
+    return planes.take(words.argsort(), axis=1), norms[blocks.argsort()]
+
+
 def _round(planes: Planes, rows: Floats, factors: Floats) -> None:
     """Round each block in ``rows``, times its factor, to odd integer levels q, and store q in ``planes``, a bitmap per bit.
 
@@ -324,7 +335,7 @@ class Form:
                 continue
             sizes = [size for piece in pieces for size in piece.sizes]
             rotated = _end_to_end([self.rotate(x[piece.coordinates], piece) for piece in pieces])
-            words, lengths = quantise(rotated, self.bits, least_error=least_error, sizes=sizes)
+            words, lengths = _quantise_by_size(rotated, self.bits, sizes, least_error=least_error)
             wanted = _end_to_end([sent[piece.blocks] for piece in pieces])
             if np.count_nonzero(wanted) < wanted.size:
                 words, lengths = words.compress(np.repeat(wanted, np.array(sizes) // WORD), axis=1), lengths[wanted]
