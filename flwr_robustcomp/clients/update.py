@@ -195,6 +195,8 @@ def tied_arrays(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str
     Two arrays are tied if training changed them and they are equal both before and after. Equality before training proves
     nothing: cloned layers and target networks start equal, too.
     """
+    if len(set(map(wire.last_bytes, arrays.values()))) == len(arrays):
+        return {}
     sources: dict[tuple[tuple[int, ...], str, bytes], list[str]] = {}
     tied = {}
     for slot in layout.compressed:
@@ -202,7 +204,7 @@ def tied_arrays(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str
             continue
         array = arrays[slot.name]
         candidates = sources.setdefault((slot.sides, slot.dtype_name, wire.last_bytes(array)), [])
-        source = next((other for other in candidates if wire.same_bytes(arrays[other], array)), None) if candidates else None
+        source = next((other for other in candidates if wire.same_bytes(arrays[other], array)), None)
         if source is None:
             candidates.append(slot.name)
         elif not same_values(before := model[slot.name], replied_values(array, slot)) and same_values(before, model[source]):

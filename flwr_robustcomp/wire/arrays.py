@@ -10,5 +10,9 @@ __all__ = ["array_of"]
 def array_of(dtype: str, shape: tuple[int, ...], stype: str, data: bytes, kind: type[Array] = Array) -> Array:
     """Return an Array with these fields, which must have exactly these types."""
     array = object.__new__(kind)
-    vars(array).update(dtype=dtype, shape=shape, stype=stype, data=data)
+    put = object.__setattr__  # `vars` would give each Array a dictionary, and the garbage collector twice the work
+    put(array, "dtype", dtype)
+    put(array, "shape", shape)
+    put(array, "stype", stype)
+    put(array, "data", data)
     return array

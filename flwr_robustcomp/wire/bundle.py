@@ -28,6 +28,7 @@ from flwr_robustcomp.wire.downlink.records import HEADER
 from flwr_robustcomp.wire.flower import containers
 from flwr_robustcomp.wire.flower.containers import content_of, records_in
 from flwr_robustcomp.wire.flower.sent_as import SentAs, can_substitute
+from flwr_robustcomp.wire.plain import fields_of
 
 __all__ = [
     "FEWEST",
@@ -70,7 +71,7 @@ _LENGTH = struct.Struct("<I")
 
 def entries_of(record: ArrayRecord) -> list[Entry]:
     """Return the name, dtype, shape, stype and bytes of each Array in a record; no bytes are copied."""
-    return [(name, array.dtype, tuple(array.shape), array.stype, array.data) for name, array in record.items()]
+    return [(name, *fields_of(array)) for name, array in record.items()]
 
 
 def join(entries: Sequence[Entry]) -> bytes:
@@ -146,10 +147,6 @@ class Bundled(SentAs):
 _NO_ARRAYS = Bundled()
 
 
-def _copies(record: ArrayRecord) -> list[tuple[str, Array]]:
-    return [(name, array_of(a.dtype, tuple(a.shape), a.stype, a.data)) for name, a in record.items()]
-
-
 def saves_requests(content: RecordDict) -> bool:
     """Whether a message has an ArrayRecord with so many arrays that sending them as one saves network requests."""
     return any(len(record) >= FEWEST and isinstance(record, ArrayRecord) for record in content.values())
@@ -164,7 +161,8 @@ def bundled(content: RecordDict, made: dict[int, ArrayRecord] | None = None) -> 
     for key, record in records_in(content, ArrayRecord).items():
         if len(record) >= FEWEST and can_substitute():
             if id(record) not in made:
-                made[id(record)] = containers.record_of(_copies(record), _NO_ARRAYS)
+                copies = ((name, array_of(*fields_of(array))) for name, array in record.items())
+                made[id(record)] = containers.record_of(copies, _NO_ARRAYS)
             other[key] = made[id(record)]
     return content_of(other)
 
@@ -203,7 +201,7 @@ def unbundled(content: RecordDict, largest_index: float = math.inf) -> RecordDic
     other = dict(content.items())
     for key, record in records_in(content, ArrayRecord).items():
         if isinstance(record, Bundled):
-            other[key] = containers.record_of(_copies(record))
+            other[key] = containers.record_of(record.items())
         elif is_bundle(record):
             other[key] = read(record, largest_index)
             largest_index -= index_size(record)

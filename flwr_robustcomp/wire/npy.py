@@ -9,7 +9,7 @@ import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
 from io import BytesIO
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, cast
+from typing import TYPE_CHECKING, Literal, NamedTuple, Self, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -81,10 +81,10 @@ _WARNED_OF = re.compile(rb"\\|[0-9][a-zA-Z]")  # in no honest header; Python 3.1
 
 
 @lru_cache(maxsize=1024)
-def _npy_header(dtype: np.dtype[Any], shape: tuple[int, ...]) -> bytes:
+def _npy_header(dtype: npt.DTypeLike, shape: tuple[int, ...]) -> bytes:
     """Return the npy header for a dtype and shape; cached, because building it costs more than copying a small array."""
     buffer = BytesIO()
-    np.lib.format.write_array_header_1_0(buffer, {"descr": dtype.str, "fortran_order": False, "shape": shape})
+    np.lib.format.write_array_header_1_0(buffer, {"descr": np.dtype(dtype).str, "fortran_order": False, "shape": shape})
     return buffer.getvalue()
 
 
@@ -258,8 +258,9 @@ def shared_model(record: ArrayRecord) -> DenseModel:
 
     The result is cached by the identity of the bytes, so that a process reads a model only once.
     """
-    form = [(name, array.dtype, array.shape, array.stype) for name, array in record.items()]
-    return _MODEL.get([array.data for array in record.values()], form, lambda: _readable(record))
+    arrays = list(record.values())
+    form = list(record), [a.dtype for a in arrays], [a.shape for a in arrays], [a.stype for a in arrays]
+    return _MODEL.get([array.data for array in arrays], form, lambda: _readable(record))
 
 
 def forget_model() -> None:

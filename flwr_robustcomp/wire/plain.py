@@ -7,15 +7,19 @@ from typing import Any
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
-__all__ = ["from_plain", "to_plain"]
+__all__ = ["fields_of", "from_plain", "to_plain"]
+
+
+def fields_of(array: Array) -> tuple[str, tuple[int, ...], str, bytes]:
+    """Return an Array's dtype, shape, stype and bytes."""
+    return array.dtype, tuple(array.shape), array.stype, array.data
 
 
 def to_plain(records: RecordDict) -> dict[str, Any]:
-    """Return the records by kind and name. An Array becomes its dtype, shape, stype and bytes."""
+    """Return the records by kind and name. An Array becomes its fields."""
     return {
         "arrays": {
-            name: {key: (array.dtype, tuple(array.shape), array.stype, array.data) for key, array in record.items()}
-            for name, record in records.array_records.items()
+            name: {key: fields_of(array) for key, array in record.items()} for name, record in records.array_records.items()
         },
         "configs": {name: dict(record) for name, record in records.config_records.items()},
         "metrics": {name: dict(record) for name, record in records.metric_records.items()},

@@ -10,6 +10,7 @@ from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp.wire.arrays import array_of
 from flwr_robustcomp.wire.flower.containers import record_of
+from flwr_robustcomp.wire.plain import fields_of
 
 __all__ = ["SharedArray", "shared_record"]
 
@@ -36,11 +37,11 @@ class SharedArray(Array):
 
     def __reduce__(self) -> Any:
         """Unpickle through `_the_one`, which deduplicates equal arrays."""
-        return _the_one, (self.dtype, tuple(self.shape), self.stype, self.data)
+        return _the_one, fields_of(self)
 
     def __copy__(self) -> Array:
         """Return a plain Array with the same bytes."""
-        return array_of(self.dtype, tuple(self.shape), self.stype, self.data)
+        return array_of(*fields_of(self))
 
 
 _KNOWN: WeakValueDictionary[bytes, SharedArray] = WeakValueDictionary()
@@ -55,4 +56,4 @@ def _the_one(dtype: str, shape: tuple[int, ...], stype: str, data: bytes) -> Sha
 
 def shared_record(arrays: ArrayRecord) -> ArrayRecord:
     """Wrap a record's Arrays so that equal ones share memory after unpickling, as in a simulation; wrapping hashes nothing."""
-    return record_of((name, array_of(a.dtype, tuple(a.shape), a.stype, a.data, SharedArray)) for name, a in arrays.items())
+    return record_of((name, array_of(*fields_of(array), SharedArray)) for name, array in arrays.items())

@@ -169,6 +169,11 @@ class Blocks:
         """Return the `word_offsets` of the pieces, shape (..., pieces + 1)."""
         return np.asarray(self.word_offsets(sent)[..., self._piece_edges])
 
+    @functools.cached_property
+    def whole_offsets(self) -> Integers:
+        """The `piece_offsets` if all blocks are sent."""
+        return self.piece_offsets(np.ones(self.sizes.size, np.bool_))
+
     def untouched_in(self, piece: Piece, rows: Mask) -> Runs:
         """Return the coordinate ranges of the model rows not marked in ``rows``, within and relative to the slice ``piece``."""
         first = self._first_rows[piece.blocks.start]

@@ -224,7 +224,7 @@ class Coded:
     @functools.cached_property
     def piece_offsets(self) -> Integers:
         """The word of the bitmaps at which each piece begins, then their length."""
-        return self.blocks.piece_offsets(self.sent)
+        return self.blocks.whole_offsets if self.norms.size == self.sent.size else self.blocks.piece_offsets(self.sent)
 
     @functools.cached_property
     def scales(self) -> Doubles:

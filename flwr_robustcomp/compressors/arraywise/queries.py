@@ -282,15 +282,17 @@ def decode_array(form: Form, out: Floats, vector: Coded, array: int, rows: Mask 
 
 
 def _decode_folded_array(form: Form, out: Floats, vector: Coded, array: int, rows: Mask | None, weight: float) -> None:
+    pieces = form.blocks.pieces_of[array]
+    stack = Stack(form, [vector]) if pieces and weight != 1 else None
     start = 0
-    for piece in form.blocks.pieces_of[array]:
+    for piece in pieces:
         part = out[start : start + piece.size]
         start += piece.size
-        if weight == 1:
+        if stack is None:
             _decode_piece(form, part, vector, piece, rows)
         else:
             part[:] = 0
-            _add_piece(part, Stack(form, [vector]), np.array([weight]), piece, rows)
+            _add_piece(part, stack, np.array([weight]), piece, rows)
     out[start:] = weight * _tail(vector, array).astype(np.float64)
 
 
@@ -332,7 +334,7 @@ def array_norms(vector: Coded) -> Doubles:
     blocks = vector.blocks
     owners = np.concatenate([blocks.tail_arrays, blocks.arrays[vector.sent], np.array([*vector.exact], np.intp)])
     parts = np.concatenate([vector.tails, vector.norms, vector.exact_norms], dtype=np.float64)
-    return np.sqrt(np.bincount(owners, np.square(parts), blocks.edges.size - 1))
+    return np.sqrt(np.bincount(owners, np.square(parts, out=parts), blocks.edges.size - 1))
 
 
 def accumulate(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubles) -> None:

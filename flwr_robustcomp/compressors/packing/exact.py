@@ -236,9 +236,10 @@ def can_fold_model(shapes: Sequence[Sequence[int]]) -> bool:
 
 def is_non_negative(values: npt.NDArray[Any]) -> bool:
     """Whether no entry is negative or NaN. The first entries are tested first, so most weight arrays fail quickly."""
-    if not values.size:
-        return True
-    return bool(min(values.flat[:16].tolist()) >= 0 and values.min() >= 0)
+    for place in range(min(values.size, 16)):
+        if values.item(place) < 0:
+            return False
+    return bool(values.min(initial=0) >= 0)
 
 
 def _sampled(before: npt.NDArray[Any], after: npt.NDArray[Any], most: int | None = None) -> npt.NDArray[np.float64]:

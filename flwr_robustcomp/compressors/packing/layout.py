@@ -216,7 +216,7 @@ _LAYOUT: OneSlot[Layout] = OneSlot()
 
 def shared_layout(arrays: Mapping[str, Shaped], uncompressed: tuple[str, ...]) -> Layout:
     """Return `Layout.of` for these arguments, reusing the last result if names, shapes, dtypes and patterns are equal."""
-    form = [(name, array.shape, dtype_name(array.dtype)) for name, array in arrays.items()]
+    form = list(arrays), [array.shape for array in arrays.values()], [dtype_name(array.dtype) for array in arrays.values()]
     return _LAYOUT.get([], (form, uncompressed), lambda: Layout.of(arrays, uncompressed))
 
 

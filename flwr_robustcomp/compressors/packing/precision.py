@@ -27,8 +27,9 @@ def as_loaded(received: Values, trained: Values) -> Values:
     """
     if received.dtype != np.float32:
         return received
-    for bits in trained.flat[:16].view(np.uint32).tolist():
-        if bits & _BEYOND_HALVES:
+    bits = trained.view(np.uint32)
+    for place in range(min(bits.size, 16)):
+        if bits.item(place) & _BEYOND_HALVES:
             return received
     places = sampled_places(received.size)
     before = received.take(places).astype(np.float64)

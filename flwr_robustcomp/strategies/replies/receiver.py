@@ -368,7 +368,8 @@ class UpdateReceiver:
             return 2 * sum(x is not None and is_replaced(w, w.ravel() - x) for x in sent) > len(updates)
 
         sizes = [slot.stop - slot.start for slot in layout.compressed]
-        if not any(size == max(sizes) and replaced(number) for number, size in enumerate(sizes)):
+        largest = max(sizes)
+        if not any(size == largest and replaced(number) for number, size in enumerate(sizes)):
             return False
         slots = [slot for number, slot in enumerate(layout.compressed) if replaced(number)]
         for index, update in enumerate(updates):

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, cast
 
+import numpy as np
 import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
@@ -22,11 +23,12 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
-from flwr_robustcomp.compressors.coding.values import as_view, is_finite
+from flwr_robustcomp.compressors.coding.values import as_tensor, as_view, widened
 from flwr_robustcomp.compressors.coding.zeros import read_zeros
 from flwr_robustcomp.compressors.packing.exact import keeps_non_finite, possible_statistics
 from flwr_robustcomp.compressors.packing.layout import Layout, to_floats
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, Span
+from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import (
@@ -308,7 +310,7 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
             raise Rejected(Reason.ARRAYS, f"arrays must be {sorted(names)[:8]}, got {got} ({len(arrays)})")
         payloads = tuple([reader.read(arrays[name]) for name, reader in expected.readers.items()])
         buffers = {
-            s.name: _read_buffer(s.name, arrays[s.name], s.shape, s.dtype, expected.model.get(s.name))
+            s.name: _read_buffer(s.name, arrays[s.name], s.sides, s.dtype_name, expected.model.get(s.name))
             for s in expected.layout.uncompressed
         }
         exact = {name: _read_exact(arrays[sent_as], name, expected) for name, sent_as in exact_names.items()}
@@ -395,14 +397,15 @@ def _read_exact(array: Array, name: str, expected: RoundRequest) -> Tensor:
     before = expected.model[name]
     if name not in expected.statistics and (before.ndim > 1 or bool(before.isfinite().all())):
         raise WireError(f"array {name!r} must be compressed, got its exact values: it holds no running statistics")
-    return _read_buffer(name, array, before.shape, before.dtype, before)
+    return _read_buffer(name, array, tuple(before.shape), dtype_name(before.dtype), before)
 
 
-def _read_buffer(name: str, array: Array, shape: torch.Size, dtype: torch.dtype, before: Tensor | None) -> Tensor:
+def _read_buffer(name: str, array: Array, shape: tuple[int, ...], dtype: str, before: Tensor | None) -> Tensor:
     if wire.is_packed(array):
         raise WireError(f"it must travel as it is, got {array.stype[:64]!r}: uncompressed must be equal on both sides")
-    tensor = wire.read_dense(array, tuple(shape), dtype)
-    finite = not tensor.is_floating_point() or is_finite(tensor.reshape(-1))
+    values = wire.npy.read(array, shape, dtype).view.copy()
+    tensor = as_tensor(values)
+    finite = np.count_nonzero(np.isfinite(widened(values))) == values.size
     if not finite and (before is None or not keeps_non_finite(tensor, before)):
         raise WireError(f"array {name!r} must be finite, got NaN or inf: perhaps the training diverged")
     return tensor

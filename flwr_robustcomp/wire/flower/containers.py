@@ -12,6 +12,9 @@ from typing import Any, TypeVar
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
+from flwr_robustcomp.wire.arrays import array_of
+from flwr_robustcomp.wire.plain import fields_of
+
 __all__ = [
     "config_in",
     "config_of",
@@ -67,9 +70,12 @@ def private_copy(content: RecordDict) -> RecordDict:
 def private_record(record: Record) -> Record:
     """Like `private_copy`, for one record."""
     if isinstance(record, ArrayRecord):
-        arrays = [(name, shallow_copy(array) if type(array) is Array else copy.copy(array)) for name, array in record.items()]
-        return _with_entries(record, arrays)
+        return _with_entries(record, zip(record, map(_private_array, record.values()), strict=True))
     return _with_entries(record, [(name, list(value)) for name, value in record.items() if isinstance(value, list)])
+
+
+def _private_array(array: Array) -> Array:
+    return array_of(*fields_of(array)) if type(array) is Array else copy.copy(array)
 
 
 def shallow_copy(original: T) -> T:
