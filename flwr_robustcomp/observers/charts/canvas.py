@@ -7,7 +7,8 @@ import math
 from functools import lru_cache
 from typing import Any
 
-from flwr_robustcomp.errors import ConfigurationError, printable
+from flwr_robustcomp.errors import printable
+from flwr_robustcomp.observers.charts.library import converter
 from flwr_robustcomp.observers.charts.series import Axis
 
 __all__ = ["CONFIG", "HEIGHT", "HIDDEN", "ZOOM", "Spec", "axis", "drawing", "escaped", "frame", "number", "scale"]
@@ -49,6 +50,12 @@ CONFIG: Spec = {
     "text": {"fill": "var(--text)", "fontSize": 12},
 }
 """The Vega-Lite theme of all charts, used by `drawing` and by the pages."""
+
+_DRAWING_FONT = "'Liberation Sans', Arial, Helvetica, sans-serif"
+"""The renderer has the first of these, and the next two have its widths. So every machine lays a picture out alike.
+
+The renderer also reads a system's font anew for each label that it measures, which doubles the time of a chart.
+"""
 
 ZOOM: Spec = {
     "name": "view",
@@ -113,8 +120,4 @@ def drawing(spec: Spec, *, width: int = 560) -> str:
 
 @lru_cache(maxsize=1000)
 def _drawn(spec: str) -> str:
-    try:
-        import vl_convert  # noqa: PLC0415 (an extra)
-    except ImportError as error:
-        raise ConfigurationError("vl-convert-python is not installed: pip install vl-convert-python") from error
-    return str(vl_convert.vegalite_to_svg(spec, config=CONFIG, allowed_base_urls=[]))
+    return str(converter().vegalite_to_svg(spec, config=CONFIG | {"font": _DRAWING_FONT}, allowed_base_urls=[]))

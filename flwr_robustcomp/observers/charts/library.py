@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 from functools import cache
+from types import ModuleType
 
+from flwr_robustcomp._internal.files import open_regular, replace_file
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.wire.flower.supernode import flower_home
 
-__all__ = ["library"]
+__all__ = ["converter", "library"]
+
+_ENTRY = "window.vegaEmbed = vegaEmbed;"
 
 
-@cache
-def library() -> str:
-    """Return the JavaScript bundle that defines ``vegaEmbed``.
-
-    vl-convert-python builds it from its own Vega versions. That takes seconds, so the result is cached. Raises
-    `ConfigurationError` if that package, from the extra ``simulation``, is not installed.
-    """
+def converter() -> ModuleType:
+    """Return the module of vl-convert-python, from the extra ``simulation``; `ConfigurationError` if it is not installed."""
     try:
         import vl_convert  # noqa: PLC0415 (an extra)
     except ImportError as error:
         raise ConfigurationError("vl-convert-python is not installed: pip install vl-convert-python") from error
+    return vl_convert
+
+
+@cache
+def library() -> str:
+    """Return the JavaScript bundle that defines ``vegaEmbed``, which the `converter` builds from its own Vega versions."""
+    vl_convert = converter()
     embed, vega, lite = (
         vl_convert.get_vega_embed_version(),
         vl_convert.get_vega_version(),
@@ -27,5 +36,26 @@ def library() -> str:
     )
     rights = "copyright University of Washington Interactive Data Lab, BSD-3-Clause. D3: copyright Mike Bostock, ISC."
     heading = f"/*! Vega {vega}, Vega-Lite {lite}, vega-embed {embed}: {rights} */"
-    script = vl_convert.javascript_bundle("window.vegaEmbed = vegaEmbed;")  # scoped below, to add no globals
-    return f"{heading}\n(() => {{\n{script.rstrip()}\n}})();\n"
+    return f"{heading}\n(() => {{\n{_bundle().rstrip()}\n}})();\n"  # scoped, to add no globals
+
+
+def _bundle() -> str:
+    """Return the bundle. Building it takes longer than the rest of a report, so it is kept in Flower's home, if there is one.
+
+    A folder of records is no place for it, because that may be a stranger's. The file's first line is a digest of the rest.
+    """
+    name = f"robustcomp-cache/vl-convert-{converter().__version__}.js"
+    with contextlib.suppress(OSError, RuntimeError), open_regular(flower_home() / name) as file:
+        digest, _, script = file.read().partition(b"\n")
+        if digest == _digest(script):
+            return script.decode()
+    script = str(converter().javascript_bundle(_ENTRY)).encode()
+    with contextlib.suppress(OSError, RuntimeError):
+        path = flower_home() / name
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        replace_file(path, _digest(script) + b"\n" + script)
+    return script.decode()
+
+
+def _digest(script: bytes) -> bytes:
+    return hashlib.sha256(_ENTRY.encode() + script).hexdigest().encode()

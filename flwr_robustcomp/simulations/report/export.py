@@ -17,6 +17,7 @@ from typing import Literal, get_args
 from flwr_robustcomp._internal.files import open_regular, replace_file
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.observers.charts import specs as charts
+from flwr_robustcomp.observers.charts.library import converter
 from flwr_robustcomp.observers.charts.palette import printed
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.heatmap import heat_chart
@@ -117,16 +118,14 @@ def _unused(path: Path, written: Sequence[Path]) -> Path:
 
 
 def _picture(svg: str, ending: Format) -> bytes:
-    import vl_convert  # noqa: PLC0415 (an extra; `drawing` has already raised if it is missing)
-
     svg = printed(svg)
     match ending:
         case "svg":
             return svg.encode()
         case "pdf":
-            return bytes(vl_convert.svg_to_pdf(svg))
+            return bytes(converter().svg_to_pdf(svg))
         case "png":
-            return bytes(vl_convert.svg_to_png(svg, scale=3))
+            return bytes(converter().svg_to_png(svg, scale=3))
 
 
 def _save(path: Path, data: bytes) -> None:
