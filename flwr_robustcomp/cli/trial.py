@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib.util
 import math
 import sys
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.simulations.report.trial import Verdict
     from flwr_robustcomp.simulations.runs.reuse import Reuse
     from flwr_robustcomp.simulations.scenario import Scenario
+    from flwr_robustcomp.simulations.trial.course import Stage
     from flwr_robustcomp.simulations.trial.plan import Trial
 
 __all__ = ["trial_command"]
@@ -59,19 +61,22 @@ def trial_command(
     root_partition: Annotated[
         int | None, typer.Option(help="Also try a server that has this partition's data as clean examples; counted from 0.")
     ] = None,
+    every_recipe: Annotated[
+        bool, typer.Option("--all", help="Run every recipe under every attack, also those that cannot change the verdict.")
+    ] = False,
 ) -> None:
     """Measure what your own Flower app gains and loses with the plugin, and print the diff that adds it."""
     from flwr_robustcomp.simulations.apps.versions import with_recorded_app
-    from flwr_robustcomp.simulations.comparison.compare import compare
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.records.redaction import check_arguments
     from flwr_robustcomp.simulations.report import report
     from flwr_robustcomp.simulations.report.study import read_study
-    from flwr_robustcomp.simulations.report.trial import SUITE, verdict_of
-    from flwr_robustcomp.simulations.runs.dispatch import Workers
+    from flwr_robustcomp.simulations.report.trial import verdict_of
+    from flwr_robustcomp.simulations.report.trial_results import results_of
     from flwr_robustcomp.simulations.runs.reuse import Reuse
-    from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
-    from flwr_robustcomp.simulations.trial.plan import FEWER_BITS, plan
+    from flwr_robustcomp.simulations.runs.sweep import SweepError
+    from flwr_robustcomp.simulations.trial.course import first_stage
+    from flwr_robustcomp.simulations.trial.plan import plan
     from flwr_robustcomp.wire.flower.apps import parse_run_config
 
     check_arguments([*(run_config or ()), *(node_config or ())])
@@ -82,44 +87,26 @@ def trial_command(
     app["node_config"] = [parse_run_config([text], "node-config") for text in node_config or ()]
     say(f"Running the first round of {folder.name} as it is ...")
     trial = plan(app, nodes, seeds, search=search, root_partition=root_partition)
+    gc.collect()
+    gc.freeze()  # the app's libraries are loaded now, and each run's collection would go through them again
     trial = replace(trial, suite=with_recorded_app(trial.suite, out))
+    first = first_stage(trial, is_thorough=every_recipe)
     failure = None
     reuse = Reuse()
     with interruptible(out, resumes=True):
-        note_start(out, sys.argv[1:], {SUITE: trial.suite})
+        note_start(out, sys.argv[1:], first.suites)
         facts = trial.facts
         say(f"{facts.strategy}, {facts.dimension:,} parameters, judged by {trial.app.metric} after round {facts.rounds}.")
         if facts.differences and "robustcomp.reply" not in trial.app.run_config:
             say("""The replies look like updates. If they are no weights, add --run-config "robustcomp.reply='update'".""")
-        checkers = Workers(_parallel(trial.suite.size * facts.round_seconds, jobs), ray_address)
-        left = reuse.left([cell.scenario for cell in trial.suite.cells()], out, checkers)
-        parallel = _announce(left, facts.rounds * facts.round_seconds, jobs, "round")
-        _write_notes(trial, out)
-        run_seconds = facts.rounds * facts.round_seconds
-        if left and left[0] == trial.suite.cells()[0].scenario:
-            # Run the unmodified app alone first: a late failure then occurs once, and the timing includes its set-up.
-            began = time.monotonic()
-            with Bar("first run", facts.rounds) as bar:
-                run_cells(left[:1], out, advance=bar.advance, reuse=reuse)
-            run_seconds = time.monotonic() - began
-            parallel = _announce(left[1:], run_seconds, jobs, "run")
-            if trial.may_use_fewer_bits:
-                say(f"Then come up to {len(FEWER_BITS) * (1 + len(trial.suite.attacks))} runs with fewer bits.")
-        try:
-            with Bar("all recipes", trial.suite.size * facts.rounds) as bar:
-                compare({SUITE: trial.suite}, out, jobs=parallel, ray_address=ray_address, advance=bar.advance, reuse=reuse)
-        except SweepError as error:
-            failure = error
-        try:
-            while (further := _with_fewer_bits(trial, out)) is not None:
-                trial = further
-                _run_last_recipe(trial, out, run_seconds, jobs, ray_address, reuse)
-        except SweepError as error:
-            failure = failure or error
-        try:
-            _repeat(trial, out, run_seconds, jobs, ray_address, reuse)
-        except SweepError as error:
-            failure = failure or error
+        stage: Stage | None = first
+        run_seconds = _run_first(first, out, jobs, ray_address, reuse)
+        while stage is not None:
+            try:
+                _run_stage(stage, out, run_seconds, jobs, ray_address, reuse)
+            except SweepError as error:
+                failure = failure or error
+            stage = stage.next(results_of(read_study(out)))
     if verdict := verdict_of(read_study(out)):
         _print_verdict(verdict)
         if verdict.diff:
@@ -149,38 +136,37 @@ def _write_notes(trial: Trial, out: Path) -> None:
         (out / f"{recipe}.diff").unlink(missing_ok=True)
 
 
-def _with_fewer_bits(trial: Trial, out: Path) -> Trial | None:
-    """Return the plan with the best defence at the next fewer bits; None if the runs so far give no hope for these."""
-    from flwr_robustcomp.simulations.report.study import read_study
-    from flwr_robustcomp.simulations.report.trial_results import results_of
-    from flwr_robustcomp.simulations.trial.plan import FEWER_BITS
+def _run_first(stage: Stage, out: Path, jobs: int | None, ray_address: str | None, reuse: Reuse) -> float:
+    """Run the unmodified app alone unless it is stored, so that a late failure occurs once; return the seconds of a run."""
+    from flwr_robustcomp.simulations.runs.dispatch import Workers
+    from flwr_robustcomp.simulations.runs.sweep import run_cells
 
-    results = results_of(read_study(out))
-    if results is None or results.unfinished or not results.learns or not trial.may_use_fewer_bits:
-        return None
-    recipe = results.best_defence(hoping=True)
-    if recipe.bits is None:  # further seeds may still favour the default
-        recipe = results.recipes[0]
-    untried = FEWER_BITS[len(results.with_fewer_bits(recipe)) :]
-    if recipe.bits is None or not untried or not results.invites_fewer_bits(recipe):
-        return None
-    return trial.with_bits(recipe.name, untried[0])
+    facts, scenarios = stage.trial.facts, [cell.scenario for cell in stage.suites[stage.suite].cells()]
+    left = reuse.left(scenarios, out, Workers(_parallel(len(scenarios) * facts.round_seconds, jobs), ray_address))
+    run_seconds = facts.rounds * facts.round_seconds
+    _announce(left, run_seconds, jobs, "round")
+    if left and left[0] == scenarios[0]:
+        began = time.monotonic()
+        with Bar("first run", facts.rounds) as bar:
+            run_cells(left[:1], out, advance=bar.advance, reuse=reuse)
+        run_seconds = time.monotonic() - began  # which includes the app's set-up
+        _announce(left[1:], run_seconds, jobs, "run")
+        say("Then come fewer bits, other recipes and further seeds, as far as the verdict needs them.")
+    return run_seconds
 
 
-def _run_last_recipe(
-    trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None, reuse: Reuse
-) -> None:
-    """Run the first seed of the recipe that has just joined the plan."""
-    from flwr_robustcomp.simulations.comparison.compare import compare
+def _run_stage(stage: Stage, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None, reuse: Reuse) -> None:
+    """Record the plan so far, and make a stage's runs. If ``jobs`` is None, ``run_seconds`` decides on parallel ones."""
     from flwr_robustcomp.simulations.records.provenance import note_start
-    from flwr_robustcomp.simulations.report.trial_results import SUITE
+    from flwr_robustcomp.simulations.runs.sweep import run_cells
 
-    note_start(out, sys.argv[1:], {SUITE: trial.suite})
-    _write_notes(trial, out)
-    label = str(trial.suite.strategies[-1].label)
-    parallel = _parallel((1 + len(trial.suite.attacks)) * run_seconds, jobs)
-    with Bar(label, trial.suite.size * trial.facts.rounds) as bar:
-        compare({SUITE: trial.suite}, out, jobs=parallel, ray_address=ray_address, advance=bar.advance, reuse=reuse)
+    note_start(out, sys.argv[1:], stage.suites)
+    _write_notes(stage.trial, out)
+    scenarios = [cell.scenario for cell in stage.suites[stage.suite].cells()]
+    new = {scenario.key for scenario in scenarios} - reuse.finished - reuse.reused
+    with Bar(stage.title, len(scenarios) * stage.trial.facts.rounds) as bar:
+        parallel = _parallel(len(new) * run_seconds, jobs)
+        run_cells(scenarios, out, jobs=parallel, ray_address=ray_address, advance=bar.advance, reuse=reuse)
 
 
 def _check_root(out: Path) -> None:
@@ -195,40 +181,12 @@ def _check_root(out: Path) -> None:
                 raise ConfigurationError(f"the app does not work as the server's root: {finding.seen}")
 
 
-def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None, reuse: Reuse) -> None:
-    """Rerun the most promising plugin configurations with more seeds, to compare them reliably on the user's app.
-
-    The default, the best configuration and any with a root go first. If another one then ranks best, it is rerun too, and so
-    on. ``run_seconds`` is the estimated time of a run, which decides on parallel runs if ``jobs`` is None.
-    """
-    from flwr_robustcomp.simulations.records.provenance import note_start
-    from flwr_robustcomp.simulations.report.study import read_study
-    from flwr_robustcomp.simulations.report.trial_results import REPEATS, results_of
-    from flwr_robustcomp.simulations.runs.sweep import run_cells
-
-    repeated: set[str] = set()
-    attack = None
-    while trial.seeds > 1 and (results := results_of(read_study(out))) is not None and results.learns:
-        finalists = (results.recipes[0], results.best_defence(hoping=True), results.best(hoping=True), *results.rooted)
-        wanted = {recipe.name for recipe in finalists} - repeated
-        if not wanted:
-            return
-        attack = attack or results.worst_attack(results.recipes[0])
-        runs = 2 * (trial.seeds - 1) * (len(wanted) + (not repeated))  # the first time, the app's own runs too
-        repeated |= wanted
-        suite = trial.repeats(repeated, attack)
-        note_start(out, sys.argv[1:], {REPEATS: suite})
-        with Bar("further seeds", suite.size * trial.facts.rounds) as bar:
-            scenarios, parallel = [cell.scenario for cell in suite.cells()], _parallel(runs * run_seconds, jobs)
-            run_cells(scenarios, out, jobs=parallel, ray_address=ray_address, advance=bar.advance, reuse=reuse)
-
-
 def _parallel(seconds: float, jobs: int | None) -> int:
     return jobs or (cores() if seconds > _WORTH_RAY and importlib.util.find_spec("ray") else 1)
 
 
-def _announce(left: Sequence[Scenario], run_seconds: float, jobs: int | None, basis: str) -> int:
-    """Print how long the runs that are ``left`` should take at ``run_seconds`` each; return the number to run in parallel.
+def _announce(left: Sequence[Scenario], run_seconds: float, jobs: int | None, basis: str) -> None:
+    """Print how long the runs that are ``left`` should take at ``run_seconds`` each.
 
     ``basis`` is what was timed for the estimate: the first "round" or the first "run". ``jobs=None`` chooses automatically.
     """
@@ -239,7 +197,6 @@ def _announce(left: Sequence[Scenario], run_seconds: float, jobs: int | None, ba
     if runs := len(left):
         estimate = duration(math.ceil(math.ceil(work / jobs) * run_seconds))
         say(f"Runs to go on the first seed: {runs}, {jobs} at a time. About {estimate}, judging by the first {basis}.")
-    return jobs
 
 
 def _print_verdict(verdict: Verdict) -> None:

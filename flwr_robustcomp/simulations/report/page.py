@@ -30,7 +30,7 @@ from flwr_robustcomp.simulations.report.sites import worst_sites
 from flwr_robustcomp.simulations.report.sweeps import sweeps
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 from flwr_robustcomp.simulations.report.trial import Verdict
-from flwr_robustcomp.simulations.report.trial_results import REPEATS, SUITE
+from flwr_robustcomp.simulations.report.trial_results import PROBES, REPEATS, SUITE
 from flwr_robustcomp.simulations.report.verdicts import (
     ACCURACY_MARGIN,
     APP_MARGIN,
@@ -260,6 +260,8 @@ def chapters(study: Study, trial: Verdict | None) -> list[Chapter]:
     """
     chapters = []
     for section in study.sections:
+        if trial and section.name == PROBES:  # the verdict has all that they show
+            continue
         grades = trial.grades if trial and section.name in (SUITE, REPEATS) else None
         verdicts = judge(section, grades)
         blocks: dict[str, Sequence[Block[charts.Panel]]] = {

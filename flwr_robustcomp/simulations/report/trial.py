@@ -298,7 +298,7 @@ def _timing(trade: Saving, faster: bool, requests: float) -> Card:
 def _costs(results: Results, notes: Notes) -> Table:
     stock = results.stock
     rows = [[stock.name, _size(stock.up), _size(stock.down), "", ""]]
-    for recipe in (*results.recipes, *results.rooted):
+    for recipe in (*results.recipes, *results.futile, *results.rooted):
         trimmed, trade = recipe.trimmed.total() / recipe.updates, recipe.saving(stock, notes.import_seconds)
         rows.append([recipe.name, _size(recipe.up), _size(recipe.down), f"{trimmed:.0%}", _signed(-trade.seconds(_SLOW_LINK))])
     header = ["recipe", "up", "down", "honest trimmed", f"time added at {_SLOW_LINK} Mbit/s"]
@@ -314,13 +314,13 @@ def _sites(results: Results) -> Table:
 
 def _results(results: Results) -> Table:
     scenario, metric, recipes = results.scenario, results.metrics[0], results.rows
-    seeds = min((recipe.seeds for recipe in recipes), key=len)
+    attacks = (NO_ATTACK, *results.attacks)
+    seeds = min((recipe.seeds_of(attack) for recipe in recipes for attack in attacks), key=len)
     caption = (
         f"{metric.name} after round {scenario.rounds}, {'higher' if metric.sign > 0 else 'lower'} is better; "
         f"{results.byzantine} of {scenario.nodes} nodes Byzantine under attack; "
         + (f"mean ± standard deviation over {len(seeds)} seeds" if len(seeds) > 1 else "the first seed")
     )
-    attacks = (NO_ATTACK, *results.attacks)
     rows = [[recipe.name, *(shown(recipe.final(metric, attack, seeds)) for attack in attacks)] for recipe in recipes]
     return Table("results", caption, ["recipe", "no attack", *results.attacks], rows, labels=1)
 

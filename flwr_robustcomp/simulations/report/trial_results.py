@@ -24,10 +24,13 @@ from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 from flwr_robustcomp.strategies.finding import ROOT
 
-__all__ = ["REPEATS", "SUITE", "Recipe", "Results", "results_of"]
+__all__ = ["PROBES", "REPEATS", "SUITE", "Recipe", "Results", "results_of"]
 
-SUITE, REPEATS = "trial", "repeats"
-"""The two stages of `robustcomp trial`: run all plugin configurations on one seed, then the promising ones on more seeds."""
+SUITE, PROBES, REPEATS = "trial", "trial-probes", "repeats"
+"""The suites of `robustcomp trial`: the recipes on one seed, fewer bits without attack, and the finalists on more seeds."""
+
+_BITS = 2
+"""The bits of the recipes that compete as defences."""
 
 _WORTHWHILE = 0.9
 """Fewer bits must shrink the replies to this share. They do not where arrays are small, or the server raises them again."""
@@ -65,6 +68,11 @@ class Recipe:
         """The number of rounds that left the model unchanged on the first seed."""
         return sum(bool(record.get("skipped")) for record in self.runs[0].records)
 
+    def is_coarser_than(self, other: Recipe) -> bool:
+        """Whether this recipe is the other one with fewer bits."""
+        is_alike = self.cells[0].scenario.strategy == other.cells[0].scenario.strategy
+        return bool(is_alike and self.bits and other.bits and self.bits < other.bits)
+
     def saves_over(self, other: Recipe) -> bool:
         """Whether this recipe sends clearly less than one with more bits, and skips no further round for overshooting."""
         return self.up < _WORTHWHILE * other.up and self.skipped_rounds <= other.skipped_rounds
@@ -101,13 +109,18 @@ class Results:
 
     ``stock`` is the unchanged app. ``recipes`` are the plugin configurations, the default first. ``peers`` are other defences
     for comparison, such as Flower's trimmed mean. ``rooted`` is the configuration whose server has clean examples, if any. No
-    diff can supply those, so it is never recommended.
+    diff can supply those, so it is never recommended. Nor are the ``futile`` ones, which have fewer bits but save nothing, and
+    therefore ran without attack only.
     """
 
-    def __init__(self, section: Section, stock: Recipe, recipes: Sequence[Recipe], peers: Sequence[Recipe]) -> None:
+    def __init__(
+        self, section: Section, stock: Recipe, recipes: Sequence[Recipe], peers: Sequence[Recipe], probes: Sequence[Recipe] = ()
+    ) -> None:
         self.rows = (stock, *recipes, *peers)
         self.rooted = [recipe for recipe in recipes if recipe.root_partition is not None]
         self.stock, self.recipes, self.peers = stock, [recipe for recipe in recipes if recipe not in self.rooted], peers
+        pairs = [(probe, recipe) for probe in probes for recipe in self.recipes if probe.is_coarser_than(recipe)]
+        self.futile = [probe for probe, recipe in pairs if recipe.bits == _BITS and not probe.saves_over(recipe)]
         self.scenario, self.byzantine = stock.runs[0].cell.scenario, section.settings[-1][0]
         self.unfinished = list(dict.fromkeys(cell.group.strategy for cell in section.unfinished))
         self.attacks = [attack for _, attack in section.settings[1:]]
@@ -218,10 +231,9 @@ class Results:
         return best
 
     def with_fewer_bits(self, recipe: Recipe) -> list[Recipe]:
-        """Return the recipes that differ from this one only in having fewer bits, in the order in which they were tried."""
-        strategy = recipe.cells[0].scenario.strategy
-        alike = [other for other in self.recipes if other.cells[0].scenario.strategy == strategy]
-        return [other for other in alike if recipe.bits and other.bits and other.bits < recipe.bits]
+        """Return the recipes that differ from this one only in having fewer bits, those with the most bits first."""
+        coarser = [other for other in (*self.recipes, *self.futile) if other.is_coarser_than(recipe)]
+        return sorted(coarser, key=lambda other: -(other.bits or 0))
 
     def weaker(self, recipe: Recipe, other: Recipe) -> list[str]:
         """Return the attacks under which a recipe does clearly worse than another, or under which only the other holds."""
@@ -247,7 +259,7 @@ class Results:
         """
         default, *others = self.recipes
         worst = {recipe.name: self.damage(recipe, self.worst_attack(recipe)) for recipe in self.recipes}
-        others = [recipe for recipe in others if recipe.bits is None or recipe.bits >= 2]
+        others = [recipe for recipe in others if recipe.bits is None or recipe.bits >= _BITS]
         rivals = [recipe for recipe in others if self._keeps_quality(recipe, hoping=hoping)]
         if "worse" not in self.findings(default):
             rivals = [recipe for recipe in rivals if _is_clearly_less(worst[recipe.name], worst[default.name])]
@@ -274,7 +286,9 @@ def results_of(study: Study) -> Results | None:
     recipes = [row for row in rows if row not in plain]
     if all(row.root_partition is not None for row in recipes) or not plain or not plain[0].runs[0].is_unchanged_app:
         return None
-    return Results(section, plain[0], recipes, plain[1:])
+    probed = [run for run in sections[PROBES].runs if _subject(run.cell) in subjects] if PROBES in sections else []
+    probes = [Recipe(run.cell.group.strategy, [run]) for run in probed if run.cell.group.strategy not in section.strategies]
+    return Results(section, plain[0], recipes, plain[1:], probes)
 
 
 def _subject(cell: SuiteCell) -> tuple[object, ...]:

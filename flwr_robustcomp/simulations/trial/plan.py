@@ -24,7 +24,7 @@ from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.simulations.trial.diff import app_diff
 from flwr_robustcomp.wire.flower.supernode import COMMAND_MODULE
 
-__all__ = ["FEWER_BITS", "Trial", "plan"]
+__all__ = ["FEWER_BITS", "Trial", "label_of", "plan"]
 
 _ATTACKS: list[dict[str, Any]] = [
     {"name": "scaling", "factor": -4.0},
@@ -64,7 +64,7 @@ print("\\nimport_seconds", time.process_time() - began)
 
 @dataclass(frozen=True)
 class Trial:
-    """The plan of `robustcomp trial`: the app, facts from its first round, the first seed's runs, and the number of seeds."""
+    """The plan of `robustcomp trial`: the app, facts from its first round, all recipes on one seed, and the number of seeds."""
 
     app: FlowerApp
     facts: Survey
@@ -78,9 +78,8 @@ class Trial:
 
     def with_bits(self, recipe: str, bits: float | str) -> Trial:
         """Return the plan with one more recipe: the named one at other bits."""
-        label = f"{recipe}-{bits}-bits".removeprefix("default-")
         (original,) = (strategy for strategy in self.suite.strategies if strategy.label == recipe)
-        changes = {"label": label, "compressor": Component.model_validate({"name": "arraywise", "bits": bits})}
+        changes = {"label": label_of(recipe, bits), "compressor": Component.model_validate({"name": "arraywise", "bits": bits})}
         if isinstance(bits, int):  # otherwise the downlink folds with the uplink
             changes["downlink"] = Component.model_validate({"name": "auto", "bits": bits})
         added = original.model_copy(update=changes)
@@ -121,6 +120,11 @@ class Trial:
                     f"There is no diff: {error}. Follow docs/guide/start.md, with the run config {settings}."
                 )
         return notes
+
+
+def label_of(recipe: str, bits: float | str) -> str:
+    """Return the label of a recipe at other bits."""
+    return f"{recipe}-{bits}-bits".removeprefix("default-")
 
 
 def plan(app: dict[str, Any], nodes: int, seeds: int, *, search: bool = False, root_partition: int | None = None) -> Trial:

@@ -43,7 +43,7 @@ def main(tmp_path, monkeypatch, capsys):
 
 @pytest.mark.slow
 def test_a_trial_stores_no_value_even_if_the_app_quotes_it(tmp_path, main):
-    result = main("trial", write_app(tmp_path, CHANGES), "--out", "out", *TRIAL)
+    result = main("trial", write_app(tmp_path, CHANGES), "--out", "out", "--all", *TRIAL)
     out = tmp_path / "out"
     assert "S3CRET" in result.stderr
     assert any(line.failure for line in read_cells(out))
@@ -69,7 +69,7 @@ def test_a_report_hides_the_values_of_records_that_have_them(tmp_path, main, mon
             "apps.run.redacted_message",
         ):
             earlier.setattr(f"{package}.{name}", lambda value: value)
-        main("trial", write_app(tmp_path, CHANGES), "--out", "out", *TRIAL)
+        main("trial", write_app(tmp_path, CHANGES), "--out", "out", "--all", *TRIAL)
     out = tmp_path / "out"
     notes = json.loads((out / "app.json").read_text("utf-8"))
     diffs = dict.fromkeys(notes["diffs"], notes["diffs"]["sparse"])

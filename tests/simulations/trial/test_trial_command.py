@@ -27,7 +27,9 @@ def test_a_trial_from_inside_the_app_leaves_it_untouched(tmp_path, monkeypatch, 
     )
     assert result.returncode == 0, result.stderr
     assert contents(folder) == before
-    assert [len(curve) for curve in read_curves(out).values()] == [3] * (7 * 4 + 2 * 2)  # only the finalists repeat
+    assert [len(curve) for curve in read_curves(out).values()] == [3] * (
+        2 * 4 + 2 * 2
+    )  # the default holds, and only it repeats
     assert "±" in result.stdout
     assert any(diff.read_text() in result.stdout for diff in out.glob("*.diff"))
     assert "training\n" not in result.stdout
@@ -41,7 +43,7 @@ def test_a_recipe_that_fails_costs_no_other_its_verdict(tmp_path, monkeypatch, c
         tmp_path, {"    node, mu =": '    assert context.run_config.get("robustcomp.compressor") != "l1-sign"\n    node, mu ='}
     )
     monkeypatch.setattr("flwr_robustcomp.simulations.report.page.STILLS", 0)
-    result = caller(tmp_path, monkeypatch, capsys)("trial", str(folder), "--nodes", "5", "--seeds", "1", "--jobs", "1")
+    result = caller(tmp_path, monkeypatch, capsys)("trial", str(folder), "--nodes", "5", "--seeds", "1", "--jobs", "1", "--all")
     assert result.returncode and "AssertionError" in result.stderr
     assert "uncompressed" in result.stdout and result.stdout.count("norm-threshold") == 1  # as left out
 
