@@ -9,6 +9,7 @@ import importlib.util
 import pkgutil
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
@@ -73,6 +74,13 @@ def lazy_exports(package: str) -> tuple[Callable[[str], Any], Callable[[], list[
     return find, lambda: sorted({*namespace, *namespace["__all__"]})
 
 
+@functools.cache
+def _docstrings(module: str) -> dict[str, str]:
+    """Return the docstrings of the classes in one of this package's modules, by class name."""
+    source = Path(__file__).parents[1].joinpath(*module.split(".")).with_suffix(".py").read_bytes()
+    return {node.name: ast.get_docstring(node) or "" for node in ast.parse(source).body if isinstance(node, ast.ClassDef)}
+
+
 def _loading_all(method: str) -> Any:
     """Wrap the named `dict` method for `Registry`, so that it first imports all of the lazily registered classes."""
 
@@ -91,12 +99,19 @@ class Registry(dict[str, T]):
     """
 
     instances: ClassVar[list[Registry[Any]]] = []
+    paths: dict[str, str]
 
     @classmethod
     def of(cls, paths: Mapping[str, str]) -> Registry[Any]:
         """Create a registry from names and ``"module:Class"`` paths, and add it to `instances`, the list of all registries."""
         cls.instances.append(registry := Registry[Any](paths))
+        registry.paths = dict(paths)
         return registry
+
+    def docstrings(self) -> dict[str, str]:
+        """Return the docstring of each built-in member. They are read from the source, since importing it may load torch."""
+        places = {name: path.split(":") for name, path in self.paths.items()}
+        return {name: _docstrings(module)[cls] for name, (module, cls) in places.items()}
 
     def __getitem__(self, name: str) -> T:
         if isinstance(member := super().__getitem__(name), str):
@@ -107,7 +122,7 @@ class Registry(dict[str, T]):
         # With this overridden, `dict(...)`, `{**...}`, `copy` and `|` read through `__getitem__` instead of copying the paths.
         return super().__iter__()
 
-    def get(self, name: str, default: Any = None, /) -> Any:
+    def get(self, name: str, default: Any = None, /) -> T | Any:
         """Return the named class, importing it if needed; ``default`` for an unknown name."""
         return self[name] if name in self else default
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import importlib
 import logging
 import pkgutil
 import sys
@@ -112,13 +114,12 @@ def _before_command(
     ] = False,
 ) -> None:
     """Silence Flower's per-round log messages, which would bury the progress bar."""
-    from flwr_robustcomp.wire.flower import LOG
-
     if context.invoked_subcommand == "supernode":  # whose output is Flower's log
         return
-    level = LOG.level
-    context.call_on_close(lambda: LOG.setLevel(level))
-    LOG.setLevel(logging.ERROR)
+    importlib.import_module("flwr")  # which sets the level of its log
+    log = logging.getLogger("flwr")
+    context.call_on_close(functools.partial(log.setLevel, log.level))
+    log.setLevel(logging.ERROR)
 
 
 def main() -> None:

@@ -60,8 +60,8 @@ def compare_command(
     from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.records.redaction import check_arguments
+    from flwr_robustcomp.simulations.runs.quiet import quiet_flower
     from flwr_robustcomp.simulations.runs.reuse import Reuse
-    from flwr_robustcomp.simulations.runs.run import quiet_flower
     from flwr_robustcomp.simulations.runs.sweep import SweepError
 
     speak(quiet=quiet, verbose=verbose)
@@ -69,7 +69,7 @@ def compare_command(
     check_arguments(changes or [])
     values = assignments("set", changes or [])
     with checking(), quiet_flower(), collecting_warnings() as warnings:  # this reads the data, and builds every strategy
-        loaded = {path.stem: load_suite(or_example(path), values) for path in suites}
+        loaded = {path.stem: load_suite(or_example(path), values, out) for path in suites}
         loaded = {name: with_recorded_app(suite, out, record=False) for name, suite in loaded.items()}
         cells = {name: suite.cells() for name, suite in loaded.items()}
     require(len(loaded) == len(suites), "suites", [p.stem for p in suites], "files of different names")

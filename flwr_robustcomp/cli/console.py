@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self
 import click
 import typer
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 from rich.segment import Segment
 from rich.text import Text
 from typer.core import TyperCommand
@@ -154,9 +153,10 @@ def _speak_again() -> None:
 def telling(name: Callable[[Scenario], str], *, verbose: bool) -> Finished:
     """Return a callback that prints each finished run's name and final metric; it prints nothing unless ``verbose``."""
     from flwr_robustcomp.simulations.comparison.summary import format_metric
-    from flwr_robustcomp.simulations.scenario.setup import metric_of
 
     def finished(scenario: Scenario, record: RoundRecord) -> None:
+        from flwr_robustcomp.simulations.scenario.setup import metric_of
+
         if verbose:
             metric = metric_of(scenario)
             say(f"{name(scenario)}: {metric} {format_metric(metric, number(record.get(metric)))}")
@@ -206,6 +206,8 @@ class Bar:
     """A progress bar that stays hidden until first advanced, so that an early configuration error is printed without a bar."""
 
     def __init__(self, text: str, total: int) -> None:
+        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+
         columns = (
             TextColumn("{task.description}", markup=False),
             BarColumn(),

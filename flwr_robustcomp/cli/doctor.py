@@ -21,7 +21,7 @@ _EXTRAS = {
     "scikit-learn": "the digits of simulations: the extra simulation",
     "matplotlib": "pictures: the extra simulation",
     "flwr-datasets": "downloads of MNIST and CIFAR-10: the extra data",
-    "byzfl": "ByzFL's aggregators: the extra byzfl",
+    "byzfl": "ByzFL's aggregators: pip install --no-deps scipy byzfl",
 }
 """Optional dependencies, each with its purpose and the extra that installs it."""
 

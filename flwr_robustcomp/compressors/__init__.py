@@ -61,9 +61,9 @@ __all__ = [
     "values_to_bytes",
 ]
 
-COMPRESSORS: dict[str, type[Compressor]] = Registry.of(
+COMPRESSORS: Registry[type[Compressor]] = Registry.of(
     {
-        "arraywise": "compressors.arraywise:Arraywise",
+        "arraywise": "compressors.arraywise.compressor:Arraywise",
         "cross-polytope": "compressors.cross_polytope:CrossPolytope",
         "drive": "compressors.drive:Drive",
         "eden": "compressors.eden:Eden",
@@ -83,7 +83,7 @@ COMPRESSORS: dict[str, type[Compressor]] = Registry.of(
 )
 """Registry of compressor classes, keyed by the name used in scenarios and on the wire."""
 
-CHOICES: dict[str, type[Choice]] = Registry.of(
+CHOICES: Registry[type[Choice]] = Registry.of(
     {
         "by-name": "compressors.choice:ByName",
         "by-shape": "compressors.choice:ByShape",

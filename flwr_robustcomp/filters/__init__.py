@@ -70,7 +70,7 @@ __all__ = [
     "kept_rows",
 ]
 
-FILTERS: dict[str, type[Filter]] = Registry.of(
+FILTERS: Registry[type[Filter]] = Registry.of(
     {
         "adaptive-clipping": "filters.clipping:AdaptiveClipping",
         "bucketing": "filters.bucketing:Bucketing",

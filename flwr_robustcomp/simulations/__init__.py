@@ -6,12 +6,19 @@ apps. `runs` executes scenarios, `records` stores the results, and `comparison`,
 
 from __future__ import annotations
 
-from flwr_robustcomp.errors import WorkerError
-from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
-from flwr_robustcomp.simulations.engines.grid import LocalGrid, run_server_app
-from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
-from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
-from flwr_robustcomp.simulations.runs.run import run_scenario
-from flwr_robustcomp.simulations.scenario import Scenario
+from typing import TYPE_CHECKING
+
+from flwr_robustcomp._internal.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.errors import WorkerError
+    from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
+    from flwr_robustcomp.simulations.engines.grid import LocalGrid, run_server_app
+    from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
+    from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
+    from flwr_robustcomp.simulations.runs.run import run_scenario
+    from flwr_robustcomp.simulations.scenario import Scenario
+else:
+    __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = ["ClockedGrid", "InProcessGrid", "LocalGrid", "RayGrid", "Scenario", "WorkerError", "run_scenario", "run_server_app"]

@@ -1,4 +1,4 @@
-"""The registry of strategies, and their construction from a name and parameters."""
+"""The registry of strategies, and their construction from a name and parameters. Its names import no torch."""
 
 from __future__ import annotations
 
@@ -6,23 +6,22 @@ import functools
 import inspect
 from collections import ChainMap
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from flwr.serverapp.strategy import FedAvg
 
+from flwr_robustcomp import strategies
 from flwr_robustcomp._internal.lazy import Registry
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.component import Component, build, parameters_of, resolve
 from flwr_robustcomp.compressors.packing import OWN_COMPRESSOR, Packing, reported_norm, with_own_compressor
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.decompressed import Decompressed
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES, TREE_NAMES, TREES_REFUSED, check_named
 from flwr_robustcomp.strategies.flower.by_share import BY_SHARE
-from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Nesterov, Plain, ServerStep
-from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-from flwr_robustcomp.wire.downlink import Downlink
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, ServerStep
+    from flwr_robustcomp.wire.downlink import Downlink
 
 __all__ = [
     "OURS",
@@ -36,7 +35,7 @@ __all__ = [
     "with_own_compressor",
 ]
 
-OURS: dict[str, type[CompressedStrategy]] = Registry.of(
+OURS: Registry[type[CompressedStrategy]] = Registry.of(
     {
         "align-ins": "strategies.align_ins:AlignIns",
         "byz-ef21": "strategies.research.byz_ef21:ByzEF21",
@@ -66,13 +65,15 @@ _OURS_ALONE |= {"weight_required"}
 _RESERVED = {*_OURS_ALONE, *signature_of(FedAvg.__init__).parameters}
 
 
-STEPS: dict[str, type[ServerStep]] = {
-    "adam": Adam,
-    "damped-newton": DampedNewton,
-    "momentum": Momentum,
-    "nesterov": Nesterov,
-    "plain": Plain,
-}
+STEPS: Registry[type[ServerStep]] = Registry.of(
+    {
+        "adam": "strategies.server_step:Adam",
+        "damped-newton": "strategies.server_step:DampedNewton",
+        "momentum": "strategies.server_step:Momentum",
+        "nesterov": "strategies.server_step:Nesterov",
+        "plain": "strategies.server_step:Plain",
+    }
+)
 """The server optimisers, by their names in run configs."""
 
 
@@ -87,7 +88,7 @@ def settable(name: str) -> list[inspect.Parameter]:
     """Return the parameters of a named strategy that a run config or a scenario can set."""
     factory = find_strategy("strategy", name)
     parameters = [parameter for parameter in parameters_of(factory) if parameter.name not in _reserved(factory)]
-    shared = [parameter for parameter in parameters_of(Decompressed) if parameter.name == "step_size"]
+    shared = [parameter for parameter in parameters_of(strategies.Decompressed) if parameter.name == "step_size"]
     return parameters if name in OURS else parameters + shared
 
 
@@ -134,13 +135,14 @@ def build_strategy(
     _check_root(component.name, factory, fedavg_options)
     if "roster" in fedavg_options and all(parameter.name != "roster" for parameter in parameters_of(factory)):
         raise ConfigurationError(f"roster must be left out with the strategy {component.name!r}: robust-compressed takes one")
-    if not (isinstance(factory, type) and issubclass(factory, CompressedStrategy)):
+    if not (isinstance(factory, type) and issubclass(factory, strategies.CompressedStrategy)):
         wrapper_params = {key: value for key, value in component.params.items() if key == "step_size"}
         rest = Component(name=component.name, **{k: v for k, v in component.params.items() if k not in wrapper_params})
         inner = build(
             field, {rest.name: factory}, rest, reserved=_RESERVED, elsewhere=("step_size",), kin=OURS, **fedavg_options
         )
-        return build(field, {rest.name: Decompressed}, Component(name=rest.name, **wrapper_params), strategy=inner, **common)
+        wrapper = Component(name=rest.name, **wrapper_params)
+        return build(field, {rest.name: strategies.Decompressed}, wrapper, strategy=inner, **common)
     reserved = _reserved(factory)
     return build(field, {component.name: factory}, component, reserved=reserved, kin=OURS, **common, **fedavg_options)
 
@@ -152,7 +154,7 @@ def _reserved(factory: Callable[..., FedAvg]) -> set[str]:
     They include ``norm_order`` unless the subclass declares it: setting it would reject every reply that reports no norm.
     """
     owners = [cls for cls in factory.__mro__ if "norm_order" in signature_of(cls.__init__).parameters]  # type: ignore[attr-defined]
-    return {*_RESERVED, "norm_order"} if owners[:1] == [CompressedStrategy] else _RESERVED
+    return {*_RESERVED, "norm_order"} if owners[:1] == [strategies.CompressedStrategy] else _RESERVED
 
 
 def _check_root(name: str, factory: Callable[..., FedAvg], options: Mapping[str, Any]) -> None:

@@ -88,8 +88,8 @@ def test_a_quiet_advice_is_its_verdicts(main: Main) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_everything_is_listed_with_a_line(main: Main, kind: str) -> None:
     lines = {line.split()[0]: line.split()[1:] for line in main("list", kind).stdout.splitlines() if line.strip()}
-    assert lines.keys() >= KINDS[kind].keys()
-    assert all(lines[name] for name in KINDS[kind])
+    assert lines.keys() >= KINDS[kind]().keys()
+    assert all(lines[name] for name in KINDS[kind]())
 
 
 def test_defences_are_listed_by_the_name_that_files_give_them(main: Main) -> None:

@@ -2,26 +2,33 @@
 
 from __future__ import annotations
 
-from flwr_robustcomp.clients.attacks.base import ALWAYS, Attack, Kind, Schedule
-from flwr_robustcomp.clients.attacks.decoy_backdoor import DecoyBackdoor
-from flwr_robustcomp.clients.attacks.distributed_backdoor import DistributedBackdoor
-from flwr_robustcomp.clients.attacks.edge_case import EdgeCaseBackdoor
-from flwr_robustcomp.clients.attacks.faint_backdoor import FaintBackdoor
-from flwr_robustcomp.clients.attacks.faults import InputScale, LearningRate, StaleModel
-from flwr_robustcomp.clients.attacks.gradients import FewWeights, GradientAscent, Overshoot
-from flwr_robustcomp.clients.attacks.labels import (
-    BackdoorTrigger,
-    FlippedLabels,
-    LabelAttack,
-    Poison,
-    RandomLabels,
-    ShiftedLabels,
-)
-from flwr_robustcomp.clients.attacks.model_replacement import ModelReplacement
-from flwr_robustcomp.clients.attacks.neurotoxin import Neurotoxin
-from flwr_robustcomp.clients.attacks.poisoned_fl import PoisonedFL
-from flwr_robustcomp.clients.attacks.shaped_backdoor import ShapedBackdoor
-from flwr_robustcomp.clients.attacks.updates import GaussianNoise, Scaling, SignFlip, UpdateAttack, Zero
+from typing import TYPE_CHECKING
+
+from flwr_robustcomp._internal.lazy import Registry, lazy_exports
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.clients.attacks.base import ALWAYS, Attack, Kind, Schedule
+    from flwr_robustcomp.clients.attacks.decoy_backdoor import DecoyBackdoor
+    from flwr_robustcomp.clients.attacks.distributed_backdoor import DistributedBackdoor
+    from flwr_robustcomp.clients.attacks.edge_case import EdgeCaseBackdoor
+    from flwr_robustcomp.clients.attacks.faint_backdoor import FaintBackdoor
+    from flwr_robustcomp.clients.attacks.faults import InputScale, LearningRate, StaleModel
+    from flwr_robustcomp.clients.attacks.gradients import FewWeights, GradientAscent, Overshoot
+    from flwr_robustcomp.clients.attacks.labels import (
+        BackdoorTrigger,
+        FlippedLabels,
+        LabelAttack,
+        Poison,
+        RandomLabels,
+        ShiftedLabels,
+    )
+    from flwr_robustcomp.clients.attacks.model_replacement import ModelReplacement
+    from flwr_robustcomp.clients.attacks.neurotoxin import Neurotoxin
+    from flwr_robustcomp.clients.attacks.poisoned_fl import PoisonedFL
+    from flwr_robustcomp.clients.attacks.shaped_backdoor import ShapedBackdoor
+    from flwr_robustcomp.clients.attacks.updates import GaussianNoise, Scaling, SignFlip, UpdateAttack, Zero
+else:
+    __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
     "ALWAYS",
@@ -56,28 +63,30 @@ __all__ = [
     "Zero",
 ]
 
-ATTACK_MODS: dict[str, type[UpdateAttack] | type[LabelAttack]] = {
-    "backdoor": BackdoorTrigger,
-    "faint-backdoor": FaintBackdoor,
-    "shaped-backdoor": ShapedBackdoor,
-    "decoy-backdoor": DecoyBackdoor,
-    "distributed-backdoor": DistributedBackdoor,
-    "edge-case-backdoor": EdgeCaseBackdoor,
-    "few-weights": FewWeights,
-    "flipped-labels": FlippedLabels,
-    "gaussian-noise": GaussianNoise,
-    "gradient-ascent": GradientAscent,
-    "input-scale": InputScale,
-    "learning-rate": LearningRate,
-    "model-replacement": ModelReplacement,
-    "neurotoxin": Neurotoxin,
-    "overshoot": Overshoot,
-    "poisoned-fl": PoisonedFL,
-    "random-labels": RandomLabels,
-    "scaling": Scaling,
-    "shifted-labels": ShiftedLabels,
-    "sign-flip": SignFlip,
-    "stale-model": StaleModel,
-    "zero": Zero,
-}
+ATTACK_MODS: Registry[type[UpdateAttack] | type[LabelAttack]] = Registry.of(
+    {
+        "backdoor": "clients.attacks.labels:BackdoorTrigger",
+        "faint-backdoor": "clients.attacks.faint_backdoor:FaintBackdoor",
+        "shaped-backdoor": "clients.attacks.shaped_backdoor:ShapedBackdoor",
+        "decoy-backdoor": "clients.attacks.decoy_backdoor:DecoyBackdoor",
+        "distributed-backdoor": "clients.attacks.distributed_backdoor:DistributedBackdoor",
+        "edge-case-backdoor": "clients.attacks.edge_case:EdgeCaseBackdoor",
+        "few-weights": "clients.attacks.gradients:FewWeights",
+        "flipped-labels": "clients.attacks.labels:FlippedLabels",
+        "gaussian-noise": "clients.attacks.updates:GaussianNoise",
+        "gradient-ascent": "clients.attacks.gradients:GradientAscent",
+        "input-scale": "clients.attacks.faults:InputScale",
+        "learning-rate": "clients.attacks.faults:LearningRate",
+        "model-replacement": "clients.attacks.model_replacement:ModelReplacement",
+        "neurotoxin": "clients.attacks.neurotoxin:Neurotoxin",
+        "overshoot": "clients.attacks.gradients:Overshoot",
+        "poisoned-fl": "clients.attacks.poisoned_fl:PoisonedFL",
+        "random-labels": "clients.attacks.labels:RandomLabels",
+        "scaling": "clients.attacks.updates:Scaling",
+        "shifted-labels": "clients.attacks.labels:ShiftedLabels",
+        "sign-flip": "clients.attacks.updates:SignFlip",
+        "stale-model": "clients.attacks.faults:StaleModel",
+        "zero": "clients.attacks.updates:Zero",
+    }
+)
 """Every Byzantine mod by the name that scenarios use."""

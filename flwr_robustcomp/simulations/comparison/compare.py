@@ -10,18 +10,17 @@ from types import MappingProxyType
 from typing import Any
 
 from flwr_robustcomp._internal.user_files import user_path
-from flwr_robustcomp.observers.records.curves import Curves, Observe, read_cells, read_curves
+from flwr_robustcomp.observers.records.curves import CELLS_FILE, Curves, Observe, read_cells, read_curves
 from flwr_robustcomp.observers.records.record import writing
 from flwr_robustcomp.observers.records.schema import CellLine
-from flwr_robustcomp.simulations.apps.survey import resolve
 from flwr_robustcomp.simulations.apps.versions import with_recorded_app
 from flwr_robustcomp.simulations.comparison.summary import Row, headline, summarize, worst_cases
 from flwr_robustcomp.simulations.records.attacked import was_never_attacked
 from flwr_robustcomp.simulations.records.caveats import MARK, caveats_of
+from flwr_robustcomp.simulations.records.run_index import RunIndex
 from flwr_robustcomp.simulations.runs.reuse import Reuse
-from flwr_robustcomp.simulations.runs.sweep import Finished, SweepError, run_cells
+from flwr_robustcomp.simulations.runs.sweep import Finished, SweepError, check_runs, run_cells
 from flwr_robustcomp.simulations.scenario.location import located
-from flwr_robustcomp.simulations.scenario.setup import check_all, make_problem
 from flwr_robustcomp.simulations.scenario.suite import Group, Suite, SuiteCell
 
 __all__ = ["Finding", "compare", "load_suite"]
@@ -44,19 +43,28 @@ class Finding:
     failed: Sequence[Group] = ()
 
 
-def load_suite(path: Path, changes: Mapping[str, Any] = MappingProxyType({})) -> Suite:
+def load_suite(path: Path, changes: Mapping[str, Any] = MappingProxyType({}), out: Path | None = None) -> Suite:
     """Read a suite (a grid of scenarios) from TOML, override the settings in ``changes``, and validate every scenario.
 
+    A run of built-in parts that the folder ``out`` has from the present code was valid when it ran, and is not built again.
     If the suite names an app, this runs its first round. Raises a one-line `ConfigurationError` that names the file.
     """
     suite = Suite.from_toml(path, changes)
     with located(path, changes):
         suite = _resolved(suite, user_path(path))
-        check_all(cell.scenario for cell in suite.cells())
+        runs = {cell.scenario.key: cell.scenario for cell in suite.cells()}
+        if out is not None and (out / CELLS_FILE).is_file():
+            index = RunIndex(out, runs)
+            runs = {key: run for key, run in runs.items() if not index.is_done(key) or index.needs_check(key)}
+        check_runs(runs.values())
     return suite
 
 
 def _resolved(suite: Suite, path: Path | None = None) -> Suite:
+    if "app" not in suite.base:
+        return suite
+    from flwr_robustcomp.simulations.apps.survey import resolve  # noqa: PLC0415 (it loads torch)
+
     return suite.model_copy(update={"base": resolve(suite.base, path)})
 
 
@@ -136,11 +144,12 @@ def _finding(suite: Suite, curves: Curves, lines: Mapping[str, CellLine]) -> Fin
         if len(records) <= cell.scenario.rounds or (line is not None and line.failure):
             failed[cell.group] = None
     cells = [cell for cell in planned if cell.group not in failed]
-    if not cells:
+    facts = next((line.problem for cell in cells if (line := lines.get(cell.scenario.key))), None)
+    if facts is None:
         return Finding(suite, [], f"{suite.heading}: no result.", first.nodes, (), caveats, list(failed))
     marked = {cell.group for cell in cells if caveats[cell]}
-    rows = [replace(row, mark=MARK) if row.group in marked else row for row in summarize(cells, curves)]
+    rows = [replace(row, mark=MARK) if row.group in marked else row for row in summarize(cells, curves, facts.metric)]
     unattacked = {cell.group for cell in cells if was_never_attacked(cell.scenario, curves[cell.scenario.key])}
     attacked = [row for row in rows if row.group not in unattacked]
-    worst = [] if failed or not attacked else worst_cases(attacked, (first.app or make_problem(first)).better)
+    worst = [] if failed or not attacked else worst_cases(attacked, facts.better)
     return Finding(suite, rows, headline(suite.heading, first.nodes, rows), first.nodes, worst, caveats, list(failed))

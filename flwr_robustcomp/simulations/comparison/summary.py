@@ -11,7 +11,6 @@ from flwr_robustcomp.observers.records.curves import Curves
 from flwr_robustcomp.observers.records.record import RoundRecord, format_metric
 from flwr_robustcomp.observers.records.traffic import senders, volume
 from flwr_robustcomp.simulations.records.ranking import worst_of
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, metric_of
 from flwr_robustcomp.simulations.scenario.suite import Group, SuiteCell
 
 __all__ = ["Row", "curves_of", "format_metric", "format_seconds", "headline", "or_infinite", "summarize", "worst_cases"]
@@ -52,23 +51,22 @@ class Row:
     mark: str = ""
 
 
-def curves_of(cells: Sequence[SuiteCell], curves: Curves) -> dict[Group, list[list[float]]]:
+def curves_of(cells: Sequence[SuiteCell], curves: Curves, metric: str) -> dict[Group, list[list[float]]]:
     """Return the metric as ``[seed][round]`` for each combination of attack, compressor and strategy.
 
     ``cells`` are the runs, and ``curves`` their round records. Missing values become inf.
     """
     result: dict[Group, list[list[float]]] = {}
     for cell in cells:
-        metric = metric_of(cell.scenario)
         values = [or_infinite(record.get(metric)) for record in curves[cell.scenario.key]]
         result.setdefault(cell.group, []).append(values)
     return result
 
 
-def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
+def summarize(cells: Sequence[SuiteCell], curves: Curves, metric: str) -> list[Row]:
     """Return a table row for each combination of attack, compressor and strategy, in the order of the runs (``cells``)."""
     rows = []
-    for group, runs in curves_of(cells, curves).items():
+    for group, runs in curves_of(cells, curves, metric).items():
         members = [cell for cell in cells if cell.group == group]
         finals = [run[-1] for run in runs]
         replies = [(cell, record) for cell in members for record in curves[cell.scenario.key][1:]]
@@ -82,7 +80,7 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
         rows.append(
             Row(
                 group,
-                metric_of(members[0].scenario),
+                metric,
                 statistics.fmean(finals),
                 _deviation(finals),
                 statistics.fmean(recalls) if recalls else None,
@@ -177,4 +175,4 @@ def _found(cell: SuiteCell, record: RoundRecord) -> float | None:
     sampled = scenario.sampled or record.get("asked", scenario.nodes) != scenario.nodes
     if scenario.byzantine == 0 or sampled or 2 * record["round"] <= scenario.rounds:
         return None
-    return len(byzantine_partitions(scenario) & set(record.get("trimmed") or ())) / scenario.byzantine
+    return len(scenario.byzantine_partitions & set(record.get("trimmed") or ())) / scenario.byzantine

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import torch
 from flwr.clientapp import ClientApp
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.errors import ConfigurationError, NodeError, QuorumError, printable
 from flwr_robustcomp.wire.flower import LOG
 

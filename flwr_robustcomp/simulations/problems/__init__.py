@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-from flwr_robustcomp.simulations.problems.base import Problem, Relabel, stamped
-from flwr_robustcomp.simulations.problems.classification import Classification
-from flwr_robustcomp.simulations.problems.digits import Digits
-from flwr_robustcomp.simulations.problems.ill_conditioned import IllConditioned
-from flwr_robustcomp.simulations.problems.least_squares import LeastSquares
-from flwr_robustcomp.simulations.problems.logistic_regression import LogisticRegression
-from flwr_robustcomp.simulations.problems.phase_retrieval import PhaseRetrieval
-from flwr_robustcomp.simulations.problems.second_order import SecondOrder
+from flwr_robustcomp._internal.lazy import Registry, lazy_exports
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.simulations.problems.base import Problem, Relabel, stamped
+    from flwr_robustcomp.simulations.problems.classification import Classification
+    from flwr_robustcomp.simulations.problems.digits import Digits
+    from flwr_robustcomp.simulations.problems.ill_conditioned import IllConditioned
+    from flwr_robustcomp.simulations.problems.least_squares import LeastSquares
+    from flwr_robustcomp.simulations.problems.logistic_regression import LogisticRegression
+    from flwr_robustcomp.simulations.problems.phase_retrieval import PhaseRetrieval
+    from flwr_robustcomp.simulations.problems.second_order import SecondOrder
+else:
+    __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
     "PROBLEMS",
@@ -27,12 +33,14 @@ __all__ = [
     "stamped",
 ]
 
-PROBLEMS: dict[str, Callable[..., Problem]] = {
-    "classification": Classification,
-    "digits": Digits,
-    "ill-conditioned": IllConditioned,
-    "least-squares": LeastSquares,
-    "logistic-regression": LogisticRegression,
-    "phase-retrieval": PhaseRetrieval,
-}
+PROBLEMS: Registry[Callable[..., Problem]] = Registry.of(
+    {
+        "classification": "simulations.problems.classification:Classification",
+        "digits": "simulations.problems.digits:Digits",
+        "ill-conditioned": "simulations.problems.ill_conditioned:IllConditioned",
+        "least-squares": "simulations.problems.least_squares:LeastSquares",
+        "logistic-regression": "simulations.problems.logistic_regression:LogisticRegression",
+        "phase-retrieval": "simulations.problems.phase_retrieval:PhaseRetrieval",
+    }
+)
 """Every problem by the name that scenarios use."""

@@ -11,15 +11,12 @@ from flwr_robustcomp._internal.files import files_below
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.component import Component, flatten
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.simulations.problems.hub import is_hub_name
-from flwr_robustcomp.simulations.problems.sources import data_files
 from flwr_robustcomp.simulations.records import digests
 from flwr_robustcomp.simulations.records.digests import Stamp, stamp_of
 from flwr_robustcomp.simulations.records.modules import Module, is_local, loaded_digest, modules_of
 from flwr_robustcomp.simulations.records.packages import package_digests
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.simulations.scenario.setup import forget_problems
 
 __all__ = ["Inputs", "RunFiles", "checked_files"]
 
@@ -56,11 +53,11 @@ class RunFiles:
             for name in _IMPORT_PATH.findall(text):
                 self.has_code = True
                 self._modules |= {module.label: module for module in modules_of(name)}
-            is_path = key in _PATH_SETTINGS or (key == "data" and is_hub_name(text))  # a Hub's loader also takes a folder
+            is_path = key in _PATH_SETTINGS or (key == "data" and _is_hub_name(text))  # a Hub's loader also takes a folder
             if (is_parameter or is_path) and os.path.exists(user_path(text)):
                 paths = parameters if is_parameter else self._settings
                 paths[printable(text)] = _absolute(text)
-        self.is_users = bool(self.has_code or self._settings or scenario.app or is_hub_name(self._data_name))
+        self.is_users = bool(self.has_code or self._settings or scenario.app or _is_hub_name(self._data_name))
         self.packages = package_digests({text for _, text, _ in _texts(scenario)})
         self._given = parameters | self._settings
         self._named = _named_files(self._modules.values()) | self._given
@@ -108,6 +105,8 @@ class RunFiles:
     def _files(self, path: Path) -> list[Path]:
         if not os.path.isdir(path):
             return [path]
+        from flwr_robustcomp.simulations.problems.sources import data_files  # noqa: PLC0415 (it loads torch)
+
         files = data_files(path, self._data_name)
         return files if path in self._settings.values() else files + _all_data(path)
 
@@ -137,6 +136,21 @@ def checked_files(scenarios: Mapping[str, Scenario]) -> dict[str, RunFiles]:
     if any(files.has_code for files in by_texts.values()):
         forget_problems()  # which that code may have built from any file
     return {key: by_texts[texts[key]] for key in scenarios}
+
+
+def forget_problems() -> None:
+    """Empty the caches of problems and of their data."""
+    from flwr_robustcomp.simulations.scenario import setup  # noqa: PLC0415 (it loads torch)
+
+    setup.forget_problems()
+
+
+def _is_hub_name(data: str) -> bool:
+    if not data:
+        return False
+    from flwr_robustcomp.simulations.problems.hub import is_hub_name  # noqa: PLC0415 (it loads torch)
+
+    return is_hub_name(data)
 
 
 def _texts(scenario: Scenario) -> Iterator[tuple[str, str, bool]]:

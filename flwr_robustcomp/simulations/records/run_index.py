@@ -21,13 +21,11 @@ from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, cell_line, read_cells, read_curves
 from flwr_robustcomp.observers.records.record import Recorder, RoundRecord, decoded, read_records, writing
 from flwr_robustcomp.observers.records.schema import FORMAT, CellLine, RoundLine
-from flwr_robustcomp.simulations.records.cell_index import cell_lines
 from flwr_robustcomp.simulations.records.digests import OUTDATED, PACKAGE, UNCHECKED, differing, inputs_of, newest_digests
 from flwr_robustcomp.simulations.records.first_round import Fingerprint, FirstRound
 from flwr_robustcomp.simulations.records.inputs import Inputs, checked_files
 from flwr_robustcomp.simulations.records.redaction import redacted_message
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.simulations.scenario.setup import too_small_a_trim
 from flwr_robustcomp.strategies.report import listed
 
 __all__ = ["EARLIER_FOLDER", "PREVIOUS_FOLDER", "Evidence", "RunIndex"]
@@ -98,6 +96,8 @@ class RunIndex:
 
     def begin(self, runs: Mapping[str, Scenario]) -> None:
         """Enter the runs that start now, as they will really run, and set aside the finished runs that they repeat."""
+        from flwr_robustcomp.simulations.records.cell_index import cell_lines  # noqa: PLC0415 (it loads torch)
+
         changed = {key: names for key in runs if (names := self._changed(self.lines.get(key)))}
         if changed:
             files = listed(sorted({name for names in changed.values() for name in names}))
@@ -282,5 +282,7 @@ def _sync(file: BinaryIO) -> None:
 
 
 def _known_ahead(scenario: Scenario) -> list[str]:
+    from flwr_robustcomp.simulations.scenario.setup import too_small_a_trim  # noqa: PLC0415 (it loads torch)
+
     unfair = too_small_a_trim(scenario)
     return [unfair] if unfair else []

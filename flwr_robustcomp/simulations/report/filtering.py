@@ -14,7 +14,6 @@ from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.report.block import Block, band, thinned
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 
 __all__ = ["detection", "filtered", "found", "most_left_out", "nodes", "norms", "unlikeness", "weights"]
 
@@ -92,7 +91,7 @@ def nodes(section: Section) -> list[Block[Fates]]:
                 if not runs or not any(map(filtered, runs[0].records)):
                     continue
                 title, scenario = section.name_of(setting), runs[0].cell.scenario
-                attackers = byzantine_partitions(scenario)
+                attackers = scenario.byzantine_partitions
                 name = f"nodes-{strategy}-{compressor}-{title}"
                 charts.append(fates_of(runs[0].records, scenario.nodes, attackers, name=name, title=title))
                 rows += most_left_out(runs[0]) if section.deployed else [[title, *_times_left_out(runs[0], attackers)]]

@@ -13,16 +13,15 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from flwr_robustcomp.component import one_line
+from flwr_robustcomp.component import described, one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.migrations.records import inferred_problem, upgraded_start, upgraded_suite
-from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
+from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_cells, read_curves
 from flwr_robustcomp.observers.records.record import LONGEST, SkippedLine, decoded, read_records
 from flwr_robustcomp.observers.records.schema import CellLine, CostLine, ProblemFacts, StartLine
 from flwr_robustcomp.observers.records.state import RunState, run_states
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.records.caveats import caveats_of
-from flwr_robustcomp.simulations.records.cell_index import described, read_cells
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED, as_scenarios, known_settings
 from flwr_robustcomp.simulations.records.digests import PACKAGE, differing, inputs_of, newest_digests

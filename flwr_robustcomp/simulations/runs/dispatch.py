@@ -5,13 +5,15 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.engines.ray_session import ray_session
-from flwr_robustcomp.simulations.runs.attempt import Attempt, attempt, run_with_evidence
-from flwr_robustcomp.simulations.runs.ray_sweep import Keep, run_on_ray
 from flwr_robustcomp.simulations.scenario import Scenario
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.simulations.runs.attempt import Attempt
+    from flwr_robustcomp.simulations.runs.ray_sweep import Keep
 
 __all__ = ["Workers"]
 
@@ -32,6 +34,9 @@ class Workers(NamedTuple):
 
     def run(self, runs: dict[str, Scenario], keep: Keep, end: Callable[[str, Attempt], None], *, repeats: bool = False) -> None:
         """Run scenarios, and call ``end`` with each one's key and how it went. ``repeats`` stop after round 1."""
+        from flwr_robustcomp.simulations.runs.attempt import attempt, run_with_evidence  # noqa: PLC0415 (it loads torch)
+        from flwr_robustcomp.simulations.runs.ray_sweep import run_on_ray  # noqa: PLC0415
+
         if self._use_ray:
             run_on_ray(runs, keep, end, min(self.jobs, len(runs)), self.ray_address, repeats=repeats)
             return

@@ -8,15 +8,18 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.records.first_round import FirstRound, difference
 from flwr_robustcomp.simulations.records.run_index import RunIndex
-from flwr_robustcomp.simulations.runs.attempt import Attempt
 from flwr_robustcomp.simulations.runs.dispatch import Workers
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.strategies.report import listed
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.simulations.runs.attempt import Attempt
 
 __all__ = ["Reuse"]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -20,6 +19,7 @@ from flwr_robustcomp.simulations.engines.ray_session import is_cluster, ray_sess
 from flwr_robustcomp.simulations.engines.ray_workers import check_workers, may_use_gpu
 from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.records.resolved import as_begun, as_checkpointed
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
 from flwr_robustcomp.wire.flower import server_context
@@ -112,15 +112,3 @@ def _collecting_once_a_round(nodes: int) -> Iterator[None]:
         yield
     finally:
         gc.set_threshold(*before)
-
-
-@contextmanager
-def quiet_flower(level: int = logging.ERROR) -> Iterator[None]:
-    """Silence Flower's log below ``level`` within the context, so that it does not disturb a progress bar."""
-    logger = logging.getLogger("flwr")
-    before = logger.level
-    logger.setLevel(level)
-    try:
-        yield
-    finally:
-        logger.setLevel(before)

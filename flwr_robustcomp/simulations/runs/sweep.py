@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, Curves, Observe, read_curves
@@ -14,14 +14,15 @@ from flwr_robustcomp.observers.records.record import Recorder, RoundRecord, Skip
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
 from flwr_robustcomp.simulations.records.first_round import FirstRound
 from flwr_robustcomp.simulations.records.run_index import RunIndex
-from flwr_robustcomp.simulations.runs.attempt import Attempt
 from flwr_robustcomp.simulations.runs.dispatch import Workers
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from flwr_robustcomp.simulations.runs.reuse import Reuse
-from flwr_robustcomp.simulations.runs.run import quiet_flower
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.simulations.scenario.setup import check_all
 
-__all__ = ["Finished", "SweepError", "run_cells"]
+if TYPE_CHECKING:
+    from flwr_robustcomp.simulations.runs.attempt import Attempt
+
+__all__ = ["Finished", "SweepError", "check_runs", "run_cells"]
 
 Finished = Callable[[Scenario, RoundRecord], None]
 """A callback that receives a finished scenario and the record of its last round."""
@@ -93,13 +94,13 @@ def run_cells(
     reuse = reuse or Reuse()
     workers = Workers(jobs, ray_address)
     todo = {key: cell for key, cell in cells.items() if key in reuse.outdated or not index.is_done(key)}
-    _check_all(todo.values())
+    check_runs(todo.values())
     with ExitStack() as stack:
         if unchecked := reuse.unchecked(index, cells):
             stack.enter_context(workers.session(len(todo) + len(unchecked)))
             reuse.check(index, unchecked, workers)
             stale = {key for key in unchecked if key in reuse.outdated or not index.is_done(key)}  # a repeat may write files
-            _check_all(cells[key] for key in stale)
+            check_runs([cells[key] for key in stale])
             todo = {key: cell for key, cell in cells.items() if key in todo or key in stale}
         kept = {key: cell for key, cell in cells.items() if key not in todo}
         index.restore(kept)
@@ -114,7 +115,12 @@ def run_cells(
     return {key: known[key][: cell.rounds + 1] for key, cell in cells.items()}
 
 
-def _check_all(scenarios: Iterable[Scenario]) -> None:
+def check_runs(scenarios: Collection[Scenario]) -> None:
+    """Raise `ConfigurationError` unless every scenario can be built. Without any, nothing that builds one is imported."""
+    if not scenarios:
+        return
+    from flwr_robustcomp.simulations.scenario.setup import check_all  # noqa: PLC0415 (it loads torch)
+
     with quiet_flower():  # validation builds every strategy, and Flower's strategies log when built
         check_all(scenarios)
 

@@ -6,6 +6,13 @@ builds the components, and its `check_components` rejects invalid or incompatibl
 
 from __future__ import annotations
 
-from flwr_robustcomp.simulations.scenario.scenario import RunConfig, Scenario, load_toml
+from typing import TYPE_CHECKING
+
+from flwr_robustcomp._internal.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.simulations.scenario.scenario import RunConfig, Scenario, load_toml
+else:
+    __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = ["RunConfig", "Scenario", "load_toml"]

@@ -5,31 +5,33 @@ Nothing here imports a user's class, because a report reads the scenarios of unt
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Mapping
 from typing import Any
 
 from flwr_robustcomp.component import Component
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.filters.length import FACTOR
-from flwr_robustcomp.strategies.defence.default import STAGES, names_in
+from flwr_robustcomp.strategies.defence.stages import STAGES, names_in
 from flwr_robustcomp.strategies.flower.by_share import SHARE
 from flwr_robustcomp.strategies.names import spelled_out
-from flwr_robustcomp.strategies.registry import STRATEGIES, settable
+from flwr_robustcomp.strategies.registry import STRATEGIES
 
 __all__ = ["as_in_an_app", "expects_attackers", "is_default", "own_parts", "runs_alone", "trim_word", "was_screened"]
 
 _DEFAULT = "robust-compressed"
 _WITH_FILTERS = (_DEFAULT, "byz-ef21", "fed-nl", "node-momentum")
 
+_TRIM_WORDS = {
+    **dict.fromkeys((*_WITH_FILTERS, "byzfl", "norm-threshold"), "trim"),
+    **dict.fromkeys(("bulyan", "krum", "multi-krum"), "num_malicious_nodes"),
+    "fed-trimmed-avg": "beta",
+}
+"""Written out, because the signatures would load torch for reading a suite. A test holds the two equal."""
 
-@functools.cache
+
 def trim_word(name: str) -> str | None:
     """Return the parameter that tells a built-in strategy how many attackers to expect; None if it has none."""
-    if name == "fed-trimmed-avg":
-        return "beta"
-    parameters = {parameter.name for parameter in settable(name)} if name in STRATEGIES else set()
-    return next((word for word in ("trim", "num_malicious_nodes") if word in parameters), None)
+    return _TRIM_WORDS.get(name)
 
 
 def _chain(strategy: Component) -> list[str] | None:

@@ -1,4 +1,4 @@
-"""The registry of stages, the default defence, and the parser for configured chains of filters and stages."""
+"""The default defence, and the parser for configured chains of filters and stages."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections import ChainMap
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from flwr_robustcomp._internal.lazy import Registry
 from flwr_robustcomp._internal.user_files import MAX_NESTING
 from flwr_robustcomp.component import Component, build, resolve
 from flwr_robustcomp.construction import constructed, replaced
@@ -14,6 +13,7 @@ from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.filters import FILTERS, Filter
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
 from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.stages import STAGES, members_of, names_in
 from flwr_robustcomp.strategies.defence.stages.comparison import Comparison
 from flwr_robustcomp.strategies.defence.stages.leniency import Leniency
 from flwr_robustcomp.strategies.defence.stages.limits import ArrayLimit, CoordinateLimit
@@ -43,28 +43,6 @@ Chain = str | Filter | Stage | Sequence[_Member]
 
 Strings may be joined by ``+``.
 """
-
-STAGES: Registry[Any] = Registry.of(
-    {
-        "root-witness": "strategies.root.witness:RootWitness",
-        "norm-limit": "strategies.defence.stages.limits:NormLimit",
-        "array-limit": "strategies.defence.stages.limits:ArrayLimit",
-        "leniency": "strategies.defence.stages.leniency:Leniency",
-        "size-fading": "strategies.defence.stages.size_fading:SizeFading",
-        "lookalikes": "strategies.defence.stages.lookalikes:Lookalikes",
-        "response": "strategies.defence.stages.response:Response",
-        "reputation": "strategies.defence.stages.reputation:Reputation",
-        "trigger-screen": "strategies.defence.stages.triggers:TriggerScreen",
-        "coordinate-limit": "strategies.defence.stages.limits:CoordinateLimit",
-        "overreach": "strategies.defence.stages.overreach:Overreach",
-        "catch-up": "strategies.defence.stages.catch_up:CatchUp",
-        "lookalike-screen": "strategies.defence.stages.lookalikes:LookalikeScreen",
-        "input-screen": "strategies.defence.stages.inputs:InputScreen",
-        "comparison": "strategies.defence.stages.comparison:Comparison",
-        "array-clipping": "strategies.defence.stages.limits:ArrayClipping",
-    }
-)
-"""The classes of the built-in stages, by name. A line here lets settings and state dicts name a stage."""
 
 _DEFAULT = (
     # How long may an update be?
@@ -167,7 +145,7 @@ def _with_comparison(ordered: list[Stage], sketch: int | None) -> list[Stage]:
 
 def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tuple[Stage, ...]]:
     """Build the filters and clipping stages that ``chain`` names. ``trim`` is their default number of attackers."""
-    members = _members(chain)
+    members = members_of(chain)
     require(LengthScreen.name not in members, "filters", chain, "a chain without length-screen, which length_screen sets")
     built = [_build_member(member, trim) for member in members]
     filters = tuple(member for member in built if isinstance(member, Filter))
@@ -189,24 +167,6 @@ def with_root_stage(stages: Sequence[Stage], trim: int | float) -> tuple[Stage, 
 
 
 _MEMBERS = ChainMap[str, Any](FILTERS, STAGES)
-
-
-def names_in(chain: Chain) -> list[str]:
-    """Return the names of a chain's members, without building or importing any."""
-    return [
-        str(member.get("name") if isinstance(member, Mapping) else getattr(member, "name", member))
-        for member in _members(chain)
-    ]
-
-
-def _members(chain: Chain) -> Sequence[_Member]:
-    if chain == "":
-        return []
-    if isinstance(chain, str):
-        return [name.strip() for name in chain.split("+")]
-    if isinstance(chain, Sequence):
-        return chain
-    return [chain]
 
 
 def _build_member(member: _Member, trim: int | float) -> Filter | Stage:

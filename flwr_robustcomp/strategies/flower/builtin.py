@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 from flwr.app import ArrayRecord
@@ -24,12 +24,14 @@ from flwr.serverapp.strategy import (
     QFedAvg,
     Strategy,
 )
-from torch import Tensor
 
 from flwr_robustcomp._internal.lazy import is_instance
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.wire.flower import OldApiStrategy
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = [
     "FLOWER_STRATEGIES",

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import math
 import re
 import statistics
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
@@ -17,6 +15,7 @@ from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.finding import ROOT, Finding, grouped, ranked, table
 from flwr_robustcomp.strategies.monitoring.advice import USE_DEFAULTS, Remedies
 from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
+from flwr_robustcomp.strategies.monitoring.drops import Drops, standing_out, weigh_drops
 from flwr_robustcomp.strategies.monitoring.incident import Incident
 from flwr_robustcomp.strategies.monitoring.own_suspects import OwnSuspects
 from flwr_robustcomp.strategies.monitoring.steps import StepWatch, good_by_steps
@@ -36,9 +35,6 @@ __all__ = [
     "unlisted_warning",
 ]
 
-Drops = tuple[frozenset[int], frozenset[int]]
-"""One round's node ids: (those whose updates the Byzantine filters kept, those whose updates they dropped)."""
-
 WayBack = Callable[[int, Collection[int], bool], str | None]
 """Returns the command that goes back to a round without some nodes, if a checkpoint allows that. The flag marks an alarm's."""
 
@@ -48,7 +44,6 @@ _ROUNDS = 10
 _WITH_DROPS = 8
 """So many of the remembered rounds must have drops for a warning that the filters trim honest minorities."""
 
-_SIGNIFICANCE = 0.05
 
 _SIZE_ROUNDS = 3
 """Advice on sizes waits so many rounds, in which a large node's bug can show."""
@@ -300,7 +295,7 @@ class NodeWatch(BaseModel):
         count = sum(bool(out) for _, out in self.drops)
         if len(self.drops) < _ROUNDS or count < _WITH_DROPS:
             return None
-        outliers, is_conclusive = _test_drops(self.drops)
+        outliers, is_conclusive = weigh_drops(self.drops)
         if outliers or not is_conclusive:
             return None
         return (
@@ -372,42 +367,6 @@ def _with_shares(nodes: Collection[int], shares: Mapping[int, float], roster: Ro
             label += f" ({shares[node]:.0%})"
         labels.append(label)
     return listed(labels)
-
-
-def standing_out(rounds: Collection[Drops]) -> set[int]:
-    """Return the nodes that filters dropped significantly more often than by chance, given each round's (kept, dropped) ids.
-
-    Let r be the share of replies that were dropped and n the number of nodes. A node that took part in k rounds and was dropped
-    in j of them stands out if n P(Binomial(k, r) >= j) < 0.05 (Bonferroni's bound).
-
-    Examples
-    --------
-    >>> nodes = frozenset(range(10))
-    >>> standing_out([(nodes - {3, t}, frozenset({3, t})) for t in range(10)])
-    {3}
-    """
-    return _test_drops(rounds)[0]
-
-
-def _test_drops(rounds: Collection[Drops]) -> tuple[set[int], bool]:
-    """Return (the nodes that filters dropped significantly more often than by chance, whether that test was conclusive).
-
-    Conclusive means that at least half of all drops hit nodes that took part in enough rounds to reach significance.
-    """
-    replies = Counter(node for kept, out in rounds for node in kept | out)
-    drops = Counter(node for _, out in rounds for node in out)
-    if not drops:
-        return set(), False
-    drop_rate = drops.total() / replies.total()
-    level = _SIGNIFICANCE / len(replies)
-    outliers = {node for node in drops if _binomial_tail(drops[node], replies[node], drop_rate) < level}
-    testable_drops = sum(count for node, count in drops.items() if drop_rate ** replies[node] < level)
-    return outliers, 2 * testable_drops >= drops.total()
-
-
-def _binomial_tail(successes: int, trials: int, chance: float) -> float:
-    """Return P(Binomial(trials, chance) >= successes)."""
-    return sum(math.comb(trials, k) * chance**k * (1 - chance) ** (trials - k) for k in range(successes, trials + 1))
 
 
 _MANY = 10

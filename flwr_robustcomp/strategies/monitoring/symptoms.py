@@ -19,7 +19,7 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters.similarity import AGREEING
-from flwr_robustcomp.strategies.finding import ROOT
+from flwr_robustcomp.strategies.finding import OTHER_INPUTS, ROOT, TRIGGER
 from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
@@ -28,12 +28,6 @@ __all__ = ["CLIMBS", "FAR_OUT", "HUGE_NORM", "OTHER_INPUTS", "TRIGGER", "Evidenc
 
 FAR_OUT = ("huge", "statistics")
 """The symptoms of which one reply can ruin the model."""
-
-OTHER_INPUTS = "other inputs"
-"""The symptom of a node that `InputScreen` has named."""
-
-TRIGGER = "trigger"
-"""The symptom of a node that `TriggerScreen` has named."""
 
 CLIMBS = "climbs"
 """The symptom of a node that `Response` has dropped."""

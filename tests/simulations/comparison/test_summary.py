@@ -38,17 +38,17 @@ def test_a_row_is_the_mean_over_the_seeds() -> None:
         cells[0].scenario.key: _records([9, 8, 7, 6, 2.0], [[honest[0]]] * 2 + [[*liars[0], honest[0]]] * 2),
         cells[1].scenario.key: _records([9, 8, 7, 6, 4.0], [liars[1]] * 2 + [[liars[1][0], honest[1]], [honest[1]]]),
     }
-    (row,) = summarize(cells, curves)
+    (row,) = summarize(cells, curves, "error")
     assert (row.group, row.metric) == (Group(2, NOISE, "l1-sign", "ours"), "error")
     assert (row.final, row.spread, row.bytes_per_update) == pytest.approx((3.0, math.sqrt(2), 10.0))
     assert row.found == pytest.approx((1 + 1 + 0.5 + 0) / 4)
-    assert curves_of(cells, curves) == {row.group: [[9, 8, 7, 6, 2.0], [9, 8, 7, 6, 4.0]]}
+    assert curves_of(cells, curves, "error") == {row.group: [[9, 8, 7, 6, 2.0], [9, 8, 7, 6, 4.0]]}
 
 
 def test_rounds_that_trim_nobody_count_against_the_recall():
     (cell,) = _cells()
     attackers = sorted(byzantine_partitions(cell.scenario))
-    (row,) = summarize([cell], {cell.scenario.key: _records([9, 8, 7, 6, 2.0], [[], [], attackers, []])})
+    (row,) = summarize([cell], {cell.scenario.key: _records([9, 8, 7, 6, 2.0], [[], [], attackers, []])}, "error")
     assert row.found == 0.5
 
 
@@ -58,14 +58,14 @@ def test_a_run_that_diverged_makes_the_row_infinite() -> None:
         cells[0].scenario.key: _records([9, 8, 7, 6, 2.0], [[]] * 4),
         cells[1].scenario.key: _records([9, 8, None, None, None], [[]] * 4),
     }
-    (row,) = summarize(cells, curves)
+    (row,) = summarize(cells, curves, "error")
     assert (row.final, row.spread, row.found) == (math.inf, math.inf, None)
     assert format_metric(row.metric, row.final) == "diverged"
 
 
 def test_nothing_is_found_where_nobody_lies() -> None:
     cells = _cells(byzantine=[0])
-    (row,) = summarize(cells, {cells[0].scenario.key: _records([9, 8, 7, 6, 2.0], [[1, 2, 3]] * 4)})
+    (row,) = summarize(cells, {cells[0].scenario.key: _records([9, 8, 7, 6, 2.0], [[1, 2, 3]] * 4)}, "error")
     assert row.group.attack == "none"
     assert row.found is None
 

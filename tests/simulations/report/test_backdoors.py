@@ -32,7 +32,7 @@ def test_the_most_accurate_defence_is_beaten_by_a_backdoor_that_works():
     assert "42" in attacked[0].text
     assert "42" in " ".join(summary(section, verdicts))
     assert cards(section, verdicts)[0].headline == "krum"
-    rows = summarize(suite.cells(), {run.cell.scenario.key: run.records for run in runs})
+    rows = summarize(suite.cells(), {run.cell.scenario.key: run.records for run in runs}, "accuracy")
     assert [row.backdoor for row in rows] == [None, 0.416, None, 0.02]
 
 
@@ -59,7 +59,7 @@ def test_each_defence_has_its_own_worst_attack_and_backdoor():
     section = Section("t", "T", suite.cells(), runs, {}, "accuracy", "higher", 12, {})
     rows = worst_attacks(section, judge(section)).rows
     assert [(*row[:2], row[-1][:2]) for row in rows] == [("krum", "search", "30"), ("fed-avg", "sign-flip", "90")]
-    lines = worst_cases(summarize(suite.cells(), {run.cell.scenario.key: run.records for run in runs}), "higher")
+    lines = worst_cases(summarize(suite.cells(), {run.cell.scenario.key: run.records for run in runs}, "accuracy"), "higher")
     assert all(defence in line and attack in line for line, (defence, attack, *_) in zip(lines, rows, strict=True))
     assert "30% (faint-backdoor)" in lines[0]
     assert "90% (backdoor)" in lines[1]
