@@ -7,7 +7,7 @@ import argparse
 from rich.console import Console
 
 from benchmarks.harness.machine import describe
-from benchmarks.speed import imports, large, nodes, recipe, search, smollm, superlink
+from benchmarks.speed import imports, interfaces, large, nodes, recipe, search, smollm, superlink
 
 _RECIPE = {
     "server": recipe.server,
@@ -25,6 +25,7 @@ _SUBJECTS = {
     "deployed-sklearn": superlink.sklearn,
     "search": search.measure,
     "imports": imports.measure,
+    "interfaces": interfaces.measure,
 }
 
 
