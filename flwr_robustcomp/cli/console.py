@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import logging
 import os
 import sys
@@ -40,6 +42,7 @@ __all__ = [
     "at_least",
     "checking",
     "cores",
+    "end_quickly",
     "fail",
     "import_from_here",
     "interruptible",
@@ -138,6 +141,11 @@ def speak(*, quiet: bool, verbose: bool = False) -> None:
         logging.getLogger("flwr").setLevel(logging.INFO)
     if context := click.get_current_context(silent=True):  # None if the command is called as a function
         context.call_on_close(_speak_again)
+
+
+def end_quickly() -> None:
+    """Spare the process its collection of cycles at exit. Only for a command that runs no user's code, and closes its files."""
+    atexit.register(gc.freeze)
 
 
 def import_from_here() -> None:

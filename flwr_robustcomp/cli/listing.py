@@ -78,6 +78,7 @@ def list_command(
     kind: Annotated[str, typer.Argument(help=f"One of {', '.join(KINDS)}.")],
 ) -> None:
     """List the attacks, compressors, defences, filters or problems that a simulation file can use."""
+    console.end_quickly()
     kind = _ALSO.get(kind, kind)
     require_one_of(KINDS, "kind", kind)
     table = Table(box=box.SIMPLE, show_header=False, padding=(0, 2, 0, 0))

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from flwr_robustcomp.cli.console import QUIET, say, speak
+from flwr_robustcomp.cli.console import QUIET, end_quickly, say, speak
 from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = ["report_command"]
@@ -32,6 +32,7 @@ def report_command(
     from flwr_robustcomp.simulations.report import report, side_by_side
 
     speak(quiet=quiet, verbose=verbose)
+    end_quickly()
     files: list[Path] = []
     if against is not None:
         given = next((name for name, value in (("csv", csv), ("latex", latex), ("figures", figures)) if value), None)

@@ -9,7 +9,6 @@ from typing import get_args
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.theory.catalogue import label
 from flwr_robustcomp.theory.conditions import Form, Theorem, needed_delta
 from flwr_robustcomp.theory.trimmed_feedback import delta_for_feedback
 
@@ -153,6 +152,8 @@ def deciding_form(compressor: Compressor, *, measured: bool = False) -> Form:
 
 def shortfall(coverage: Coverage, compressor: Compressor) -> str | None:
     """Return a short reason why the convergence theorem does not apply to the checked configuration; None if it applies."""
+    from flwr_robustcomp.theory.catalogue import label  # noqa: PLC0415 (it builds every compressor)
+
     if coverage.covered:
         return None
     if coverage.obstacles:

@@ -57,6 +57,9 @@ _DRAWING_FONT = "'Liberation Sans', Arial, Helvetica, sans-serif"
 The renderer also reads a system's font anew for each label that it measures, which doubles the time of a chart.
 """
 
+_DRAWING_PADDING = {"left": 14, "top": 8, "right": 28, "bottom": 5}
+"""Leaves room for the labels where a viewer has only a wider font."""
+
 ZOOM: Spec = {
     "name": "view",
     "bind": "scales",
@@ -114,8 +117,9 @@ def drawing(spec: Spec, *, width: int = 560) -> str:
 
     Raises `ConfigurationError` if vl-convert-python, from the extra ``simulation``, is not installed.
     """
-    still = {**spec, "width": width, "layer": [layer for layer in spec["layer"] if layer.get("name") != "values"]}
-    return _drawn(json.dumps(still))
+    shown = [layer for layer in spec["layer"] if layer.get("name") != "values"]
+    layers = [{key: value for key, value in layer.items() if key != "params"} for layer in shown]  # a picture has no zoom
+    return _drawn(json.dumps({**spec, "width": width, "padding": _DRAWING_PADDING, "layer": layers}))
 
 
 @lru_cache(maxsize=1000)
