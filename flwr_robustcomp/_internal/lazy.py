@@ -122,9 +122,11 @@ class Registry(dict[str, T]):
         # With this overridden, `dict(...)`, `{**...}`, `copy` and `|` read through `__getitem__` instead of copying the paths.
         return super().__iter__()
 
-    def get(self, name: str, default: Any = None, /) -> T | Any:
-        """Return the named class, importing it if needed; ``default`` for an unknown name."""
-        return self[name] if name in self else default
+    if not TYPE_CHECKING:  # type checkers keep the overloads of `dict.get`
+
+        def get(self, name: str, default: Any = None, /) -> Any:
+            """Return the named class, importing it if needed; ``default`` for an unknown name."""
+            return self[name] if name in self else default
 
     items, values, pop, popitem, setdefault = map(_loading_all, ("items", "values", "pop", "popitem", "setdefault"))
     __eq__, __ne__, __repr__ = map(_loading_all, ("__eq__", "__ne__", "__repr__"))
