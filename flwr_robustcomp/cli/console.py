@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import logging
 import os
 import sys
@@ -14,7 +16,6 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self
 import click
 import typer
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 from rich.segment import Segment
 from rich.text import Text
 from typer.core import TyperCommand
@@ -41,6 +42,7 @@ __all__ = [
     "at_least",
     "checking",
     "cores",
+    "end_quickly",
     "fail",
     "import_from_here",
     "interruptible",
@@ -141,6 +143,11 @@ def speak(*, quiet: bool, verbose: bool = False) -> None:
         context.call_on_close(_speak_again)
 
 
+def end_quickly() -> None:
+    """Spare the process its collection of cycles at exit. Only for a command that runs no user's code, and closes its files."""
+    atexit.register(gc.freeze)
+
+
 def import_from_here() -> None:
     """Make modules in the current folder importable, as ``python -m`` does; installed packages take precedence."""
     if (here := str(Path.cwd())) not in sys.path:
@@ -154,9 +161,10 @@ def _speak_again() -> None:
 def telling(name: Callable[[Scenario], str], *, verbose: bool) -> Finished:
     """Return a callback that prints each finished run's name and final metric; it prints nothing unless ``verbose``."""
     from flwr_robustcomp.simulations.comparison.summary import format_metric
-    from flwr_robustcomp.simulations.scenario.setup import metric_of
 
     def finished(scenario: Scenario, record: RoundRecord) -> None:
+        from flwr_robustcomp.simulations.scenario.setup import metric_of
+
         if verbose:
             metric = metric_of(scenario)
             say(f"{name(scenario)}: {metric} {format_metric(metric, number(record.get(metric)))}")
@@ -206,6 +214,8 @@ class Bar:
     """A progress bar that stays hidden until first advanced, so that an early configuration error is printed without a bar."""
 
     def __init__(self, text: str, total: int) -> None:
+        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+
         columns = (
             TextColumn("{task.description}", markup=False),
             BarColumn(),
