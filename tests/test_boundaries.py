@@ -27,15 +27,15 @@ GENERATORS = {
     *("normal_", "uniform_", "bernoulli_", "exponential_", "random_"),
 }
 
-_FOLDER = "simulations/problems/folder.py"
-"""Reads files that the user names, which are no peer's; never pickles."""
+_FOLDER, _ARROW = "simulations/problems/folder.py", "simulations/problems/arrow_sizes.py"
+"""Read files that the user names, which are no peer's; never pickles."""
 
 _STORED = "migrations/payloads.py"
 """Converts the payloads in the server's own checkpoints, which `wire` then reads like any other."""
 
 READS_BYTES = {
     "struct.unpack": set(),
-    "struct.unpack_from": {"wire/packed.py", "wire/npy.py", "compressors/coding/nested.py", _STORED},
+    "struct.unpack_from": {"wire/packed.py", "wire/npy.py", "compressors/coding/nested.py", _STORED, _ARROW},
     "struct.iter_unpack": set(),
     "int.from_bytes": set(),
     "ast.literal_eval": {"wire/npy.py"},

@@ -11,7 +11,6 @@ import os
 import re
 import tomllib
 import zipfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
 
@@ -21,21 +20,23 @@ from flwr_robustcomp.errors import ConfigurationError
 __all__ = [
     "COMPRESSED",
     "MAX_NESTING",
+    "SIGNATURES",
+    "ZIP",
     "check_unpacked",
     "decode_text",
+    "decompressed",
     "parse_toml",
     "plain_name",
     "read_bytes",
-    "unpacked_sizes",
     "user_path",
 ]
 
 COMPRESSED = (".gz", ".bz2", ".xz", ".zip")
 
-_SIGNATURES = {"gzip": rb"\x1f\x8b", "bz2": rb"BZh\d1AY&SY", "lzma": rb"\xfd7zXZ"}
+SIGNATURES = {"gzip": rb"\x1f\x8b", "bz2": rb"BZh\d1AY&SY", "lzma": rb"\xfd7zXZ"}
 """Magic bytes of each compression format, by module name. Modules load on demand: some Python builds lack bz2 and lzma."""
 
-_ZIP = b"PK\x03\x04"
+ZIP = b"PK\x03\x04"
 
 _UNPACKED_BYTES, _UNPACKED_RATIO = 2**25, 100
 """Limit on a data file's decompressed size: the larger of a fixed byte count and a multiple of its compressed size."""
@@ -90,31 +91,20 @@ def check_unpacked(path: Path, packed: int, unpacked: int, most: int | None = No
         raise ConfigurationError(f"{path} must unpack to at most {most:,} bytes, got more: store it without compression")
 
 
-def unpacked_sizes(path: Path) -> Iterator[int]:
-    """Yield the sizes of the pieces that a compressed file unpacks to, without keeping them; none for any other file."""
-    with contextlib.suppress(Exception), open_regular(path) as file:  # its reader says what is wrong with it
-        if _head(file).startswith(_ZIP):
-            yield from (member.file_size for member in zipfile.ZipFile(file).infolist())
-        elif stream := _unpacking(file):
-            with stream:
-                while chunk := stream.read(2**20):
-                    yield len(chunk)
-
-
-def _head(file: IO[bytes]) -> bytes:
-    head = file.read(16)
-    file.seek(0)
-    return head
+def decompressed(codec: str, file: IO[bytes]) -> IO[bytes]:
+    """Return a stream that decompresses a file in one of the formats of `SIGNATURES`."""
+    stream: IO[bytes] = importlib.import_module(codec).open(file)
+    return stream
 
 
 def _unpacking(file: IO[bytes]) -> IO[bytes] | None:
     """Return a stream that decompresses gzip, bz2, xz or single-file zip data; None for other data."""
-    head = _head(file)
-    for module, signature in _SIGNATURES.items():
+    head = file.read(16)
+    file.seek(0)
+    for codec, signature in SIGNATURES.items():
         if re.match(signature, head):
-            stream: IO[bytes] = importlib.import_module(module).open(file)
-            return stream
-    if head.startswith(_ZIP):
+            return decompressed(codec, file)
+    if head.startswith(ZIP):
         archive = zipfile.ZipFile(file)
         names = [name for name in archive.namelist() if not name.endswith("/") and not name.startswith("__MACOSX/")]
         if len(names) == 1:

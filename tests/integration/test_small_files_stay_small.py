@@ -8,6 +8,8 @@ import tarfile
 import zipfile
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 import torch
 
@@ -19,6 +21,7 @@ from flwr_robustcomp.roster import load_roster
 from flwr_robustcomp.simulations.problems.folder import read_folder
 from flwr_robustcomp.simulations.problems.hub import load_hub
 from flwr_robustcomp.simulations.problems.sites import load_sites
+from flwr_robustcomp.simulations.problems.unpacking import check_files
 from flwr_robustcomp.simulations.problems.weights import load_saved
 
 PARTS = ["a", " a ", "\ta", '"a b"', "'a b'", r'"a\"b"', '""', '"a.b"', "'\"'"]
@@ -98,14 +101,81 @@ def test_the_files_of_a_folder_share_one_limit(tmp_path, suffix, compress):
             load()
 
 
+def written(kind, column):
+    """Return a table with this column as a file of Parquet, or of Arrow's stream or file format with some codec."""
+    table, file = pa.table({"image": column}), io.BytesIO()
+    if kind == "parquet":
+        pq.write_table(table, file, compression="zstd")
+    else:
+        form, _, codec = kind.partition("-")
+        with getattr(pa.ipc, f"new_{form}")(file, table.schema, options=pa.ipc.IpcWriteOptions(compression=codec)) as writer:
+            writer.write_table(table)
+    return file.getvalue()
+
+
+def repeated(entry, count):
+    return pa.DictionaryArray.from_arrays([0] * count, [entry])
+
+
+TABLES = ["parquet", "stream-zstd", "stream-lz4", "file-zstd", "file-lz4"]
+COLUMNS = {
+    "compressed": lambda size: [{"bytes": bytes(size)}],
+    "repeated": lambda size: [{"bytes": bytes(10**4)}] * (size // 10**4),
+    "repeated in a list": lambda size: [["x" * 10**4]] * (size // 10**4),
+    "of one length": lambda size: pa.array([bytes(10**4)] * (size // 10**4), pa.binary(10**4)),
+    "run of numbers": lambda size: [[0] * 1000] * (size // 6000),
+    "missing": lambda size: pa.nulls(size // 4),
+    "dictionary": lambda size: pa.StructArray.from_arrays([repeated(bytes(10**4), size // 10**4)], ["bytes"]),
+    "large dictionary": lambda size: repeated(bytes(size // 2), 1),
+}
+CODECS = {
+    "gzip": gzip.compress,
+    "zip": zipped,
+    "zstd": lambda data: pa.compress(data, "zstd", asbytes=True),
+    "lz4": lambda data: pa.compress(data, "lz4", asbytes=True),
+}
+
+
+def assert_limited(folder, content_of_size):
+    """A file that holds a quarter of the limit passes, and one that holds twice the limit is refused, whatever its name."""
+    (path := folder / "train").write_bytes(content_of_size(10**6 // 4))
+    check_files(folder, [path])
+    path.write_bytes(content_of_size(2 * 10**6))
+    with pytest.raises(ConfigurationError, match="must unpack to at most"):
+        check_files(folder, [path])
+
+
 @pytest.mark.usefixtures("low_limit")
-@pytest.mark.parametrize(
-    "column",
-    [[{"bytes": bytes(2 * 10**6)}], [{"bytes": bytes(10**4)}] * 200, [["x" * 10**4]] * 200, [[0] * 1000] * 300],
-    ids=["compressed", "repeated", "repeated in a list", "run of numbers"],
-)
-def test_a_parquet_file_has_the_limit(tmp_path, column):
-    pyarrow, parquet = map(pytest.importorskip, ("pyarrow", "pyarrow.parquet"))
-    parquet.write_table(pyarrow.table({"image": column}), tmp_path / "train.parquet", compression="zstd")
+@pytest.mark.parametrize("column", COLUMNS)
+@pytest.mark.parametrize("kind", TABLES)
+def test_a_table_has_the_limit(tmp_path, kind, column):
+    assert_limited(tmp_path, lambda size: written(kind, COLUMNS[column](size)))
+
+
+@pytest.mark.usefixtures("low_limit")
+@pytest.mark.parametrize("kind", TABLES[1:])
+def test_a_compressed_arrow_table_is_refused_undecoded(tmp_path, monkeypatch, kind):
+    (tmp_path / "train.arrow").write_bytes(written(kind, [bytes(2 * 10**6)]))
+    for reader in ("open_stream", "open_file"):
+        monkeypatch.delattr(pa.ipc, reader)
     with pytest.raises(ConfigurationError, match="must unpack to at most"):
         load_hub("owner/set", str(tmp_path))
+
+
+@pytest.mark.usefixtures("low_limit")
+@pytest.mark.parametrize("codec", CODECS)
+def test_a_compressed_file_has_the_limit_also_for_what_is_packed_inside_it(tmp_path, codec):
+    compress = CODECS[codec]
+    assert_limited(tmp_path, lambda size: compress(bytes(size)))
+    for inner in CODECS.values():
+        assert_limited(tmp_path, lambda size, inner=inner: compress(inner(bytes(size))))
+    for kind in TABLES:
+        assert_limited(tmp_path, lambda size, kind=kind: compress(written(kind, [bytes(size)])))
+
+
+@pytest.mark.parametrize("kind", TABLES)
+def test_a_damaged_table_is_left_to_its_reader(tmp_path, kind):
+    whole = written(kind, ["one", "two"])
+    for length in range(0, len(whole), 16):
+        (path := tmp_path / "train").write_bytes(whole[:length])
+        assert check_files(tmp_path, [path]) is None
