@@ -64,7 +64,7 @@ def load_hub(
     what is transparent becomes grey.
 
     Grey images of 16 or 32 bits are divided by the largest training value, so that a sensor with 12 bits fills the range too.
-    Of colours with 16 bits, Pillow reads the upper 8.
+    Of colours with 16 bits, Pillow reads the upper 8, so they are refused if none reaches half of that range.
 
     The pixels may take 256 MiB or 100 times the size of the image files, whichever is larger, after ``image_size`` has shrunk
     them. One image may have 179 million pixels, which is Pillow's limit.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -29,6 +30,7 @@ class _Storage(NamedTuple):
 
     channels: int
     dtype: type[np.generic]
+    has_deep_colours: bool
 
 
 def decoded_images(splits: Sequence[Any], column: str, size: int | None) -> np.ndarray:
@@ -43,6 +45,8 @@ def decoded_images(splits: Sequence[Any], column: str, size: int | None) -> np.n
     try:
         with warnings.catch_warnings(action="ignore", category=Image.DecompressionBombWarning):
             storage = _checked_storage(splits, column, size)
+            if storage.has_deep_colours:
+                _check_deep_colours(splits, column)
             return _decoded(splits, column, size, storage)
     except ConfigurationError:
         raise
@@ -70,17 +74,33 @@ def _is_deep(mode: str) -> bool:
     return mode.startswith(("I", "F"))
 
 
+def _has_deep_colours(image: Any) -> bool:
+    """Whether an undecoded image has channels of 16 bits, of which Pillow reads the upper 8. Only its raw mode tells."""
+    return not _is_deep(image.mode) and re.search(r";16[BLN]", str(image.tile)) is not None
+
+
+def _check_deep_colours(splits: Sequence[Any], column: str) -> None:
+    """Refuse colours of 16 bits that leave the highest unused, as those of a sensor with 12 do. They would be nearly black."""
+    images = (image for image, _ in _opened(splits, column) if _has_deep_colours(image))
+    if not any(np.max(image.convert("RGB")) >= 2**7 for image in images):
+        raise ConfigurationError(
+            f"the colours of 16 bits in the column {column!r} must use their whole range, because only the upper 8 bits are "
+            f"read, got no value over {2**15 - 1:,}: scale them up to {2**16 - 1:,}, or save them with 8 bits"
+        )
+
+
 def _checked_storage(splits: Sequence[Any], column: str, size: int | None) -> _Storage:
-    modes, packed, pixels = set(), 0, 0
+    modes, packed, pixels, has_deep_colours = set(), 0, 0, False
     for image, length in _opened(splits, column):
         modes.add(image.mode)
+        has_deep_colours |= _has_deep_colours(image)
         packed += length
         pixels += min(image.width * image.height, size**2) if size else image.width * image.height
     require("F" not in modes or len(modes) == 1, f"the column {column!r}", sorted(modes), "floats in all images or in none")
     declared = splits[0].features[column].mode
     is_grey = declared in _GREY_MODES if declared else all(mode in _GREY_MODES or _is_deep(mode) for mode in modes)
     dtype = np.float32 if "F" in modes else np.int32 if any(map(_is_deep, modes)) else np.uint8
-    storage = _Storage(1 if is_grey else 3, dtype)
+    storage = _Storage(1 if is_grey else 3, dtype, has_deep_colours)
     needed, most = pixels * storage.channels * np.dtype(dtype).itemsize, max(_DECODED_BYTES, _DECODED_RATIO * packed)
     if needed > most:
         raise ConfigurationError(

@@ -1,6 +1,8 @@
 """Image sets by their name on Hugging Face, read from folders in the Hub's layout."""
 
 import io
+import struct
+import zlib
 
 import datasets
 import numpy as np
@@ -133,6 +135,30 @@ def test_deeper_pixels_read_like_bytes(tmp_path, size):
     expected = read(tmp_path / "bytes", list(map(saved, pictures)), image_size=size)
     for kind, files in kinds.items():
         assert np.allclose(read(tmp_path / kind, files, image_size=size), expected, rtol=0, atol=0.01), kind
+
+
+def deep_png(values):
+    """Return a PNG file with two to four channels of 16 bits, which Pillow cannot write."""
+    height, width, channels = values.shape
+    header = struct.pack(">IIBBBBB", width, height, 16, {2: 4, 3: 2, 4: 6}[channels], 0, 0, 0)
+    rows = b"".join(b"\0" + row.astype(">u2").tobytes() for row in values)
+    chunks = (b"IHDR" + header, b"IDAT" + zlib.compress(rows), b"IEND")
+    body = b"".join(struct.pack(">I", len(chunk) - 4) + chunk + struct.pack(">I", zlib.crc32(chunk)) for chunk in chunks)
+    return {"bytes": b"\x89PNG\r\n\x1a\n" + body, "path": None}
+
+
+@pytest.mark.parametrize(("colours", "alpha"), [(3, 0), (3, 1), (1, 1)])
+def test_colours_of_16_bits_read_like_bytes_or_are_refused(tmp_path, colours, alpha):
+    pictures = np.random.default_rng(0).integers(0, 256, (4, 6, 6, colours))
+    pictures[0] //= 16  # one dark picture is no reason
+
+    def files(factor):
+        return [deep_png(np.dstack([one * factor, np.full((6, 6, alpha), 2**16 - 1)])) for one in pictures]
+
+    expected = read(tmp_path / "8", [saved(one.squeeze().astype(np.uint8)) for one in pictures])
+    assert (read(tmp_path / "16", files(257)) == expected).all()
+    with pytest.raises(ConfigurationError, match="must use their whole range"):
+        read(tmp_path / "12", files(16))
 
 
 def test_a_drawing_on_a_transparent_ground_is_seen(tmp_path):
