@@ -101,11 +101,11 @@ def test_the_files_of_a_folder_share_one_limit(tmp_path, suffix, compress):
             load()
 
 
-def written(kind, column):
+def written(kind, column, **options):
     """Return a table with this column as a file of Parquet, or of Arrow's stream or file format with some codec."""
     table, file = pa.table({"image": column}), io.BytesIO()
     if kind == "parquet":
-        pq.write_table(table, file, compression="zstd")
+        pq.write_table(table, file, compression="zstd", **options)
     else:
         form, _, codec = kind.partition("-")
         with getattr(pa.ipc, f"new_{form}")(file, table.schema, options=pa.ipc.IpcWriteOptions(compression=codec)) as writer:
@@ -150,6 +150,18 @@ def assert_limited(folder, content_of_size):
 @pytest.mark.parametrize("kind", TABLES)
 def test_a_table_has_the_limit(tmp_path, kind, column):
     assert_limited(tmp_path, lambda size: written(kind, COLUMNS[column](size)))
+
+
+@pytest.mark.usefixtures("low_limit")
+def test_values_that_share_their_bytes_have_the_limit(tmp_path):
+    by_prefix = {"use_dictionary": False, "column_encoding": "DELTA_BYTE_ARRAY"}
+    assert_limited(tmp_path, lambda size: written("parquet", [bytes(10**4)] * (size // 10**4), **by_prefix))
+    _, view, entry = pa.array([bytes(10**4)], pa.binary_view()).buffers()
+
+    def views(count):
+        return pa.Array.from_buffers(pa.binary_view(), count, [None, pa.py_buffer(view.to_pybytes() * count), entry])
+
+    assert_limited(tmp_path, lambda size: written("stream-lz4", views(size // 10**4)))
 
 
 @pytest.mark.usefixtures("low_limit")

@@ -12,6 +12,9 @@ __all__ = ["arrow_file_sizes", "arrow_stream_sizes", "parquet_sizes"]
 _BYTES_PER_VALUE = 4
 """The least that a value is taken to need in memory."""
 
+_FEW_ROWS = 64
+"""The rows that are decoded at a time where only that tells their size."""
+
 # The fields' positions in their tables, from Arrow's Message.fbs and File.fbs.
 _MESSAGE_HEADER, _DICTIONARY_DATA = 2, 1
 _BATCH_NODES, _BATCH_BUFFERS, _BATCH_COMPRESSION = 1, 2, 3
@@ -27,9 +30,13 @@ def parquet_sizes(file: IO[bytes]) -> Iterator[int]:
     for index in range(metadata.num_row_groups):
         chunks = [metadata.row_group(index).column(column) for column in range(metadata.num_columns)]
         yield sum(max(one.total_uncompressed_size, width * one.num_values) for one, width in zip(chunks, widths, strict=True))
-        names = [one.path_in_schema for one in chunks if one.has_dictionary_page and one.physical_type == "BYTE_ARRAY"]
-        reader = pq.ParquetFile(file, metadata=metadata, read_dictionary=names)
-        yield from map(_repeated_in_batch, reader.iter_batches(row_groups=[index], columns=names))
+        texts = [one for one in chunks if one.physical_type == "BYTE_ARRAY"]
+        by_prefix = [one.path_in_schema for one in texts if "DELTA_BYTE_ARRAY" in one.encodings]
+        by_index = [one.path_in_schema for one in texts if one.has_dictionary_page and one.path_in_schema not in by_prefix]
+        reader = pq.ParquetFile(file, metadata=metadata, read_dictionary=by_index)
+        yield from map(_repeated_in_batch, reader.iter_batches(row_groups=[index], columns=by_index))
+        if by_prefix:
+            yield from (batch.nbytes for batch in reader.iter_batches(_FEW_ROWS, [index], by_prefix))
 
 
 def arrow_stream_sizes(file: IO[bytes]) -> Iterator[int]:
@@ -78,7 +85,7 @@ def _repeated_in_batch(batch: Any) -> int:
 
 
 def _repeated_bytes(array: Any) -> int:
-    """Return the bytes that an array's dictionaries expand to."""
+    """Return the bytes that an array's dictionaries and views expand to."""
     import pyarrow as pa  # noqa: PLC0415 (as above)
     import pyarrow.compute as pc  # noqa: PLC0415
 
@@ -87,6 +94,9 @@ def _repeated_bytes(array: Any) -> int:
         if isinstance(entries, pa.BinaryArray | pa.StringArray | pa.LargeBinaryArray | pa.LargeStringArray):
             return int(pc.sum(pc.binary_length(entries).take(array.indices)).as_py() or 0)
         return int(len(array) * entries.nbytes // max(1, len(entries)))
+    if isinstance(array, pa.BinaryViewArray | pa.StringViewArray):  # a view is four int32, of which the first is its length
+        views = pa.Array.from_buffers(pa.int32(), 4 * len(array), [None, array.buffers()[1]], offset=4 * array.offset)
+        return int(views.to_numpy()[::4].sum())
     if isinstance(array, pa.StructArray):
         return sum(map(_repeated_bytes, array.flatten()))
     return _repeated_bytes(array.values) if hasattr(array, "values") else 0
