@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.kernels.build import LIBRARY
-from flwr_robustcomp.kernels.library import VARIABLE, in_use
+from flwr_robustcomp.kernels.library import NUMPY, VARIABLE, in_use
 from scripts.guard.comparison import KINDS, differences
 
 ROOT = Path(__file__).parents[2]
@@ -63,14 +63,14 @@ def _provide_kernels(folder: Path) -> None:
     if _kernel_sources(folder) == _kernel_sources(ROOT):
         shutil.copy(library, folder / _KERNELS)
     else:
-        _python(folder, f"{_PACKAGE}.kernels")
+        _python(folder, f"{_PACKAGE}.kernels", kernels=NUMPY)  # the only ones that it has so far
 
 
 def _kernel_sources(tree: Path) -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in (tree / _KERNELS).glob("*.[ch]")}
 
 
-def _python(folder: Path, module: str, *arguments: str) -> None:
+def _python(folder: Path, module: str, *arguments: str, kernels: str | None = None) -> None:
     """Run a module in a folder, whose copy of the package then comes first on the path."""
     environment = os.environ | {
         "PYTHONPATH": os.pathsep.join([str(folder), str(ROOT)]),
@@ -80,7 +80,7 @@ def _python(folder: Path, module: str, *arguments: str) -> None:
         "OPENBLAS_NUM_THREADS": "1",
         "FLWR_HOME": str(folder / "home"),
         "FLWR_TELEMETRY_ENABLED": "0",
-        VARIABLE: in_use(),
+        VARIABLE: kernels or in_use(),
     }
     command = [sys.executable, "-m", module, *arguments]
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
