@@ -16,12 +16,15 @@ static inline size_t next_block(size_t left) {
   return size;
 }
 
-/* The signs of a round from a coordinate on, see randomness.random_signs. */
+/* A word of the signs of a round, see randomness.random_signs. */
+static inline uint64_t signs_at(size_t word, uint64_t seed) {
+  uint64_t z = seed + (word + 1) * 0x9E3779B97F4A7C15u;
+  z = (z ^ z >> 30) * 0xBF58476D1CE4E5B9u;
+  z = (z ^ z >> 27) * 0x94D049BB133111EBu;
+  return z ^ z >> 31;
+}
+
+/* The signs from a coordinate on. */
 static inline void draw(uint64_t *signs, size_t from, size_t size, uint64_t seed) {
-  for (size_t i = 0; 64 * i < size; i++) {
-    uint64_t z = seed + (from / 64 + i + 1) * 0x9E3779B97F4A7C15u;
-    z = (z ^ z >> 30) * 0xBF58476D1CE4E5B9u;
-    z = (z ^ z >> 27) * 0x94D049BB133111EBu;
-    signs[i] = (z ^ z >> 31) >> from % 64;
-  }
+  for (size_t i = 0; 64 * i < size; i++) signs[i] = signs_at(from / 64 + i, seed) >> from % 64;
 }

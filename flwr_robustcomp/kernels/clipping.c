@@ -3,6 +3,10 @@
  * additions. */
 #include "blocks.h"
 
+#if defined(__AVX2__)
+#include <immintrin.h>
+#endif
+
 enum {
   TILE = 16, /* coordinates that are sorted together; those of 400 vectors fit the first-level cache */
   GROUP = 16, /* vectors that are sorted in registers */
@@ -59,6 +63,24 @@ static void transform(int16_t *y, const uint8_t *const *planes, size_t from, siz
   if (bits == 2) transform_planes(y, planes, from, 2);
   else if (bits == 1) transform_planes(y, planes, from, 1);
   else transform_planes(y, planes, from, bits);
+}
+
+/* Bit k of each of 64 codes. */
+static inline uint64_t plane_of(const uint8_t *codes, size_t k) {
+  uint64_t word = 0;
+#if defined(__AVX2__)
+  for (size_t j = 0; j < 64; j += 32) {
+    const __m256i on_top = _mm256_slli_epi16(_mm256_loadu_si256((const __m256i *)(codes + j)), 7 - (int)k);
+    word |= (uint64_t)(uint32_t)_mm256_movemask_epi8(on_top) << j;
+  }
+#else
+  for (size_t j = 0; j < 64; j += 8) {
+    uint64_t eight;
+    memcpy(&eight, codes + j, 8);
+    word |= (eight >> k & 0x0101010101010101u) * 0x0102040810204080u >> 56 << j;
+  }
+#endif
+  return word;
 }
 
 /* Asks the caches for a block of the vector with these planes, if it has any. */

@@ -15,12 +15,7 @@ RC_EXPORT void RC(NAME(round_to_planes))(uint64_t *planes, REAL *y, const REAL *
       level = level < -half ? -half : level, level = level < half ? level : half - 1;
       codes[j] = (uint8_t)(level + half), y[j] *= (REAL)level + (REAL)0.5;
     }
-    for (size_t k = 0; k < bits; k++)
-      for (size_t b = 0; b < 8; b++) {
-        uint64_t eight;
-        memcpy(&eight, codes + 8 * b, 8);
-        ((uint8_t *)(planes + k * words + w))[b] = (uint8_t)((eight >> k & 0x0101010101010101u) * 0x0102040810204080u >> 56);
-      }
+    for (size_t k = 0; k < bits; k++) planes[k * words + w] = plane_of(codes, k);
   }
 }
 
@@ -121,9 +116,10 @@ static inline __attribute__((always_inline)) void NAME(order)(WORD *low, WORD *h
   }
 }
 
+#define ORDER(n, sorted, low, high, stride) NAME(order)(keys + (low) * TILE, keys + (high) * TILE, stride, n, sorted)
+
 /* Sorts both halves of a tile, shape (2 half, TILE), by a bitonic network. The rows from m on hold the largest key. */
 static void NAME(sort_halves)(WORD *keys, size_t m, size_t half) {
-#define ORDER(n, sorted, low, high, stride) NAME(order)(keys + (low) * TILE, keys + (high) * TILE, stride, n, sorted)
   for (size_t i = 0; i < m; i += GROUP)
     if (m - i > 8) ORDER(GROUP, 1, i, i + GROUP / 2, 1);
     else if (m - i > 4) ORDER(8, 1, i, i + 4, 1);
@@ -140,12 +136,12 @@ static void NAME(sort_halves)(WORD *keys, size_t m, size_t half) {
           for (size_t k = i; k < i + left / GROUP; k++) ORDER(GROUP, 0, k, k + left / 2, left / GROUP);
         }
     }
-#undef ORDER
 }
 
-/* Finds the n-th smallest key of the sorted halves: the least maximum of i keys from one and n - i from the other. */
-static inline void NAME(select)(WORD *restrict out, const WORD *keys, size_t m, size_t half, size_t n) {
-  const size_t upper = m > half ? m - half : 0;
+/* Returns the n-th smallest keys of the sorted halves: the least maximum of i keys from one and n - i from the other. */
+static inline const WORD *NAME(select)(WORD *restrict out, const WORD *keys, size_t m, size_t half, size_t n) {
+  if (m <= half) return keys + (n - 1) * TILE;
+  const size_t upper = m - half;
   for (size_t j = 0; j < TILE; j++) out[j] = LARGEST_KEY;
   for (size_t i = n > upper ? n - upper : 0; i <= n && i <= half; i++) {
     const WORD *x = keys + (i ? i - 1 : half + n - 1) * TILE, *y = i < n ? keys + (half + n - i - 1) * TILE : x;
@@ -155,6 +151,7 @@ static inline void NAME(select)(WORD *restrict out, const WORD *keys, size_t m, 
       out[j] = larger < out[j] ? larger : out[j];
     }
   }
+  return out;
 }
 
 /* m rows, `stride` entries apart: either reals, or `packed`, as integer sums with a sign for each column and a factor for each row. */
@@ -181,17 +178,21 @@ typedef struct {
 } NAME(Clipping);
 
 /* Writes the ranges of n coordinates, at most a tile, from their keys and from how many rows have `moved` them. */
-static inline __attribute__((always_inline)) void NAME(ranges_of_keys)(REAL *restrict below, REAL *restrict above, WORD *restrict moved,
+static inline __attribute__((always_inline)) void NAME(ranges_of_keys)(REAL *restrict below, REAL *restrict above, const WORD *moved,
                                                                        const uint8_t *exempt, size_t n, const NAME(Clipping) how) {
   const REAL widening = how.limits[0], floor = how.limits[1], widened = floor + widening * floor;
-  WORD lows[TILE], highs[TILE];
-  NAME(sort_halves)(how.keys, how.m, how.half);
-  NAME(select)(lows, how.keys, how.m, how.half, how.trim + 1), NAME(select)(highs, how.keys, how.m, how.half, how.m - how.trim);
-  for (size_t j = 0; j < n; j++) moved[j] = exempt[j] ? 0 : moved[j];
+  WORD found[2][TILE], counted[TILE];
+  WORD *keys = how.keys;
+  if (how.m <= 4) ORDER(4, 1, 0, 2, 1); /* in less time than the call takes */
+  else NAME(sort_halves)(keys, how.m, how.half);
+  const WORD *lows = NAME(select)(found[0], how.keys, how.m, how.half, how.trim + 1);
+  const WORD *highs = NAME(select)(found[1], how.keys, how.m, how.half, how.m - how.trim);
+  for (size_t j = 0; j < n; j++) counted[j] = exempt[j] - 1; /* all bits, or none */
+  EACH_LANE
   for (size_t j = 0; j < n; j++) {
     const REAL high = NAME(real_of)(highs[j]), low = NAME(real_of)(lows[j]);
     const REAL size = NAME(larger)(high, -low), room = widening * size, quiet = size < floor ? widened : 0;
-    const REAL least = 2 * moved[j] > (WORD)how.m ? quiet : (REAL)__builtin_inf();
+    const REAL least = 2 * (moved[j] & counted[j]) > (WORD)how.m ? quiet : (REAL)__builtin_inf();
     above[j] = NAME(larger)(high + room, least), below[j] = -NAME(larger)(room - low, least);
   }
 }

@@ -52,7 +52,7 @@ VARIABLE = "ROBUSTCOMP_KERNELS"
 _TYPES = {"p": ctypes.c_void_p, "n": ctypes.c_size_t, "u": ctypes.c_uint64}
 _ARGUMENTS = {
     "add_entries": "pppnp",
-    "add_folded": "pppnnnnnn",
+    "add_folded": "pppnnnnn",
     "add_signs": "pnnpnppn",
     "add_uncut": "pnnppnppppnp",
     "add_words": "pnnnppppnn",
@@ -172,9 +172,10 @@ def kernel(name: str) -> Kernel | None:
 
 def address(array: npt.NDArray[Any]) -> int:
     """Return the data pointer of a contiguous array; the caller must keep the array alive."""
-    if not array.flags.c_contiguous:
+    flags = array.flags
+    if not flags.c_contiguous:
         raise ConfigurationError("an array for a kernel must be contiguous, got strides")
-    if array.flags.writeable:  # in a third of the time
+    if flags.writeable:  # in a third of the time
         return ctypes.addressof(_NO_BYTES.from_buffer(array))  # type: ignore[arg-type]
     return int(array.__array_interface__["data"][0])
 
@@ -221,6 +222,12 @@ def _threads() -> int:
     return torch.get_num_threads() if torch_is_loaded() else 1
 
 
+def _count(steps: int, most: int) -> int:
+    """Return how many threads are to share so much work, in ``most`` parts at most. Under two, the caller does it all."""
+    count = min(steps // _LEAST, most)
+    return count if count < 2 else min(count, _threads())
+
+
 def in_parts(work: Callable[[int, int], None], size: int, steps: int, unit: int = 64) -> None:
     """Split ``range(size)`` into disjoint parts and call ``work(start, stop)`` on each, in up to torch's number of threads.
 
@@ -233,21 +240,23 @@ def in_parts(work: Callable[[int, int], None], size: int, steps: int, unit: int 
     unit : int
         Parts begin at multiples of this.
     """
-    count = max(1, min(_threads(), steps // _LEAST, size // unit))
+    count = _count(steps, size // unit)
+    if count < 2:
+        work(0, size)
+        return
     step = -(-size // (count * unit)) * unit
     parts = [(start, min(start + step, size)) for start in range(0, size, step)]
     helpers = [Thread(target=work, args=part) for part in parts[1:]]
     for thread in helpers:
         thread.start()
-    for part in parts[:1]:
-        work(*part)
+    work(*parts[0])
     for thread in helpers:
         thread.join()
 
 
 def mapped(work: Callable[[int], T], items: range, steps: int) -> list[T]:
     """Return ``[work(i) for i in items]``, using up to torch's number of threads if the total cost ``steps`` is large."""
-    if (count := min(_threads(), steps // _LEAST, len(items))) < 2:
+    if (count := _count(steps, len(items))) < 2:
         return [*map(work, items)]
     with ThreadPoolExecutor(count) as pool:
         return [*pool.map(work, items)]
@@ -259,6 +268,8 @@ def each_array(work: Callable[[str], T], arrays: Mapping[str, Any]) -> dict[str,
     The results should be small. Each thread allocates from a heap of its own, whose freed memory the others cannot reuse.
     """
     names = list(arrays)
+    if _threads() < 2:
+        return {name: work(name) for name in names}
     entries = sum(math.prod(array.shape) for array in arrays.values())
     return dict(zip(names, mapped(lambda i: work(names[i]), range(len(names)), entries), strict=True))
 
@@ -269,7 +280,7 @@ def streamed(work: Callable[[int], T], items: range, steps: int, keep: Callable[
     Each thread allocates from a heap of its own, whose freed memory no other can reuse. So for results that last, ``keep``
     should return a copy. The reader's thread calls it on whatever another has made.
     """
-    count = min(_threads(), steps // _LEAST, len(items) // _ITEMS_OF_A_THREAD)
+    count = _count(steps, len(items) // _ITEMS_OF_A_THREAD)
     if count < 2:
         yield from map(work, items)
         return

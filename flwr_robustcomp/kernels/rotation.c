@@ -12,6 +12,8 @@ enum {
   LAST = MAX_BLOCK / 8 /* how far apart partners are in the first of a full block's last three levels */
 };
 
+enum { FOLD, ADD_UNFOLDED, WRITE_UNFOLDED }; /* see _Way in compressors/arraywise/folding.py */
+
 static const double ROOT_OF_TWO = 1.4142135623730951;
 
 /* Vectors whose lanes have the top bit where a number is turned round: lane i of place p, where bit i of p is not set. */

@@ -2,7 +2,6 @@
  *
  * The integer sums are stored by strips, shape (strips, m, STRIP), so that a strip is sorted and added while it is in the cache.
  * They have their columns' signs, and 2^15 added. Behind the bits of 2^17, such a number is the float 2^17 + 512 + sum / 64. */
-#include <immintrin.h>
 
 enum { STRIP = 64, BIAS = -32768, UPPER_BITS = 0x4800 };
 

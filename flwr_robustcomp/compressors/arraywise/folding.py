@@ -18,10 +18,12 @@ beside its weights, and folds far. A new head is made of its own steps, and hard
 
 from __future__ import annotations
 
+import enum
 import functools
 import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import NamedTuple, Self
 
 import numpy as np
@@ -93,6 +95,14 @@ class Subspace(NamedTuple):
     phase: int = 0  # each step of it renews one sign in `LIFETIME`
     unfolded: tuple[int, ...] = ()  # the ascending indices of the arrays that could fold, but travel exactly
     by_array: tuple[int, ...] = ()  # k, the strips of each array's rows
+
+
+class _Way(enum.IntEnum):
+    """What `Folding._add` does. The numbers are those of kernels/rotation.c."""
+
+    FOLD = 0  # add the signed strips of an array to the folded one, from the first strip on
+    ADD_UNFOLDED = 1  # add the folded array to each strip, with its signs
+    WRITE_UNFOLDED = 2  # the same, as if the array held zeros
 
 
 class _Rows(NamedTuple):
@@ -205,7 +215,7 @@ class Folding:
                 if rows is None:
                     folded[:] = entries
                     continue
-                self._add(entries, folded, rows, unfolds=False)
+                self._add(entries, folded, rows, _Way.FOLD)
                 matrix = folded.reshape(rows.number, -1)
                 if array in unbiased:
                     matrix *= rows.roots(y.dtype)
@@ -217,8 +227,9 @@ class Folding:
         """Return B^T y, with the same bits on every processor. It is y itself if no array folds."""
         if not self.arrays:
             return y
-        x = np.zeros(blocks_of(self.shapes).edges[-1], y.dtype)
-        self.add_unfolded(x, y)
+        x = np.empty(blocks_of(self.shapes).edges[-1], y.dtype)
+        for array, entries, folded in self._side_by_side(x, y):
+            self.write_unfolded_array(entries, folded, array)
         return x
 
     def add_unfolded(self, out: Floats, y: Floats) -> None:
@@ -226,14 +237,21 @@ class Folding:
         for array, entries, folded in self._side_by_side(out, y):
             self.add_unfolded_array(entries, folded, array)
 
-    @np.errstate(over="ignore", invalid="ignore")  # a strategy refuses a step that is not finite
     def add_unfolded_array(self, out: Floats, folded: Floats, array: int) -> None:
         """Like `add_unfolded`, for the array at this index alone."""
+        self._unfold_array(out, folded, array, _Way.ADD_UNFOLDED)
+
+    def write_unfolded_array(self, out: Floats, folded: Floats, array: int) -> None:
+        """Like `add_unfolded_array` to zeros, which ``out`` need not hold."""
+        self._unfold_array(out, folded, array, _Way.WRITE_UNFOLDED)
+
+    @np.errstate(over="ignore", invalid="ignore")  # a strategy refuses a step that is not finite
+    def _unfold_array(self, out: Floats, folded: Floats, array: int, way: _Way) -> None:
         rows = self._rows.get(array)
         if rows is None:
-            out += folded
+            np.add(out if way is _Way.ADD_UNFOLDED else 0, folded, out=out)
         else:
-            self._add(out, folded.reshape(rows.number, -1) / rows.roots(out.dtype), rows, unfolds=True)
+            self._add(out, folded.reshape(rows.number, -1) / rows.roots(out.dtype), rows, way)
 
     def sources(self, array: int, places: Integers) -> tuple[Integers, Floats]:
         """For some ascending places in an array of B^T y, return the places in that array of y, and the factors on them."""
@@ -277,9 +295,9 @@ class Folding:
 
     def _side_by_side(self, x: Floats, y: Floats) -> Iterator[tuple[int, Floats, Floats]]:
         """Yield the index of each array, and its entries in the whole vector x and in the folded vector y."""
-        whole = np.split(x, blocks_of(self.shapes).edges[1:-1])
-        folded = np.split(y, blocks_of(self.folded_shapes).edges[1:-1])
-        return zip(range(len(self.shapes)), whole, folded, strict=True)
+        whole = pairwise(blocks_of(self.shapes).edges.tolist())
+        folded = pairwise(blocks_of(self.folded_shapes).edges.tolist())
+        return ((array, x[slice(*in_x)], y[slice(*in_y)]) for array, (in_x, in_y) in enumerate(zip(whole, folded, strict=True)))
 
     def _flips(self) -> list[int]:
         """For each turn, a bit for each strip whose random signs are flipped.
@@ -289,8 +307,8 @@ class Folding:
         renewals = [(self.subspace.phase + turn) // LIFETIME for turn in range(LIFETIME)]
         return [_walsh_function(renewal % MOST_FOLDS) for renewal in renewals]
 
-    def _add(self, x: Floats, y: Floats, rows: _Rows, *, unfolds: bool) -> None:
-        """Add the signed strips of an array x to y, from the first strip on; or else add y to each strip, with its signs."""
+    def _add(self, x: Floats, y: Floats, rows: _Rows, way: _Way) -> None:
+        """Fold an array x into y, or unfold y into x."""
         matrix = x.reshape(rows.number, rows.width)
         folded = y.reshape(rows.number, rows.folded_width)
         kernel = kernels.kernel(f"add_folded_f{8 * x.itemsize}")
@@ -298,8 +316,10 @@ class Folding:
             seed = signs_seed(self.seed, rows.draw)
             draws = np.array([(seed, flips) for flips in self._flips()], np.uint64)
             sides = (rows.number, rows.width, rows.folded_width)
-            kernel(*map(kernels.address, (matrix, folded, draws)), LIFETIME, *sides, rows.number, unfolds)
+            kernel(*map(kernels.address, (matrix, folded, draws)), LIFETIME, *sides, way)
             return
+        if way is _Way.WRITE_UNFOLDED:
+            matrix.fill(0)
         starts = range(0, rows.width, rows.folded_width)
         rows_at_once = math.ceil(_SIGNS_AT_ONCE / (rows.width + WORD * rows.strips))
         for first in range(0, rows.number, rows_at_once):
@@ -307,10 +327,10 @@ class Folding:
             for start, signs in zip(starts, self._signs(rows, range(rows.number)[batch]), strict=True):
                 strip = matrix[batch, start : start + rows.folded_width]
                 reached = slice(strip.shape[1])
-                if unfolds:
-                    strip += signs[:, reached] * folded[batch, reached]
-                else:
+                if way is _Way.FOLD:
                     folded[batch, reached] += signs[:, reached] * strip
+                else:
+                    strip += signs[:, reached] * folded[batch, reached]
 
     def _signs(self, rows: _Rows, batch: range) -> npt.NDArray[np.int8]:
         """Return the signs of some consecutive rows, shape (strips, rows, folded columns padded to whole runs)."""
@@ -364,8 +384,9 @@ _DECILE_RANGE = 2.563
 """The distance from the first to the last decile of a standard normal distribution."""
 
 
+@functools.lru_cache(maxsize=256)
 def sampled_places(size: int) -> Integers:
-    """Return the flat indices of the weights that stand for an array."""
+    """Return the flat indices of the weights that stand for an array. Do not write to them."""
     return _SAMPLE % size
 
 

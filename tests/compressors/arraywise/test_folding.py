@@ -83,6 +83,23 @@ def test_the_rows_have_signs_of_their_own_in_either_layout(shape, target):
     assert len(np.unique(sketched, axis=0)) > 0.9 * len(sketched)
 
 
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("width", [64, 128, 256, 389])
+def test_every_target_folds_and_unfolds_to_the_same_bits(width, dtype):
+    folding = Folding(((33, width), (5,)), 1, Subspace(4, 3, by_array=(4, 1)))
+    x = gaussian(width, 33 * width + 5).numpy().astype(dtype)
+    x[:width] = x[-1] = -0.0
+    results = set()
+    for target in kernels.available():
+        with kernels.using(target):
+            folded, added = folding.fold(x), np.zeros_like(x)
+            folding.add_unfolded(added, folded)
+            assert folding.unfold(folded).tobytes() == added.tobytes()
+            folding.add_unfolded(added, folded)
+        results.add(folded.tobytes() + added.tobytes())
+    assert len(results) == 1
+
+
 @pytest.mark.parametrize("seed", range(effort(4, 60)))
 def test_the_noise_of_a_repeated_update_cancels_after_k_renewals(seed):
     rng = np.random.default_rng(seed)
