@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -88,12 +88,17 @@ class Windows:
         return np.asarray(self._factors * np.sqrt(squares / np.diff(blocks.edges)))
 
     @functools.cached_property
-    def _row_masks(self) -> tuple[Mask, Mask]:
-        """The model rows that any update changes, and those that over half of them change."""
+    def _row_masks(self) -> tuple[Mask | None, Mask | None]:
+        """The model rows that any update changes, and those that over half of them change. None stands for all."""
         touches = np.zeros(len(self._blocks.rows), np.int64)
         for vector in self._stack.vectors:
             touches += 1 if vector.rows is None else vector.rows
-        return touches > 0, 2 * touches > len(self._stack)
+        touched, common = touches > 0, 2 * touches > len(self._stack)
+        return None if touched.all() else touched, None if common.all() else common
+
+    @functools.cached_property
+    def _tail_edges(self) -> list[int]:
+        return [0, *accumulate(self._blocks.tails.lengths.tolist())]
 
     def of(self, array: int) -> Iterator[Window]:
         """Yield all updates' values in the array at this index, range by range in order. All-zero ranges may be skipped."""
@@ -121,11 +126,11 @@ class Windows:
         only_quantised = not self._readers and not self._stack.exact(piece)
         touched_rows, common_rows = self._row_masks
         touched = _inside(self._blocks, piece, touched_rows)
-        rare = ~_inside(self._blocks, piece, common_rows)
+        rare = _filled(piece.size, value=False) if common_rows is None else ~_inside(self._blocks, piece, common_rows)
         defers = only_quantised and unpacker.can_defer()
         for part in _parts(starts, width, piece.size, longest=_DEFERRED if defers else width):
             size = part.stop - part.start
-            if not np.count_nonzero(touched[part]):
+            if touched_rows is not None and not np.count_nonzero(touched[part]):
                 continue
             coordinates = slice(first + part.start, first + part.stop)
             if defers and size % MAX_BLOCK == 0:
@@ -133,7 +138,7 @@ class Windows:
                 continue
             values = room.reshape(-1)[: m * size].reshape(m, -1)
             self._decode(values, piece, unpacker, part.start)
-            if not touched[part].all():
+            if touched_rows is not None and not touched[part].all():
                 values *= touched[part]
             yield Window(coordinates, values, rare[part])
 
@@ -157,9 +162,8 @@ class Windows:
 
     def _tail(self, array: int) -> Floats:
         """Return all updates' scaled entries outside the blocks of the array at this index."""
-        lengths = self._blocks.tails.lengths
-        start = lengths[:array].sum()
-        entries = self._stack.tails[:, start : start + lengths[array]].astype(self._dtype, copy=False)
+        start, stop = self._tail_edges[array : array + 2]
+        entries = self._stack.tails[:, start:stop].astype(self._dtype, copy=False)
         return entries * self._factors[:, array, None].astype(self._dtype)
 
     def at(self, array: int, ranges: Sequence[slice]) -> Iterator[Floats]:
@@ -278,9 +282,16 @@ def _parts(starts: range, width: int, size: int, longest: int) -> Iterator[slice
         yield slice(start, size)
 
 
-def _inside(blocks: Blocks, piece: Piece, rows: Mask) -> Mask:
-    """Return a mask of the coordinates of ``piece``, a slice of one array, that lie in the rows marked in ``rows``."""
+def _inside(blocks: Blocks, piece: Piece, rows: Mask | None) -> Mask:
+    """Return a mask of the coordinates of ``piece``, a slice of one array, that lie in the marked ``rows`` (None: all)."""
+    if rows is None:
+        return _filled(piece.size, value=True)
     inside = np.ones(piece.size, np.bool_)
-    if not rows.all():
-        blocks.untouched_in(piece, rows).clear(inside)
+    blocks.untouched_in(piece, rows).clear(inside)
     return inside
+
+
+@functools.lru_cache(maxsize=16)
+def _filled(size: int, *, value: bool) -> Mask:
+    """Return a mask of one value, which its users share."""
+    return np.full(size, value)

@@ -47,6 +47,8 @@ _FEW = 512
 _TINY = 1e-30
 """A float32 sum of squares is redone in float64 unless the mean square exceeds this, since squares below 1e-38 underflow."""
 
+_SINGLE, _DOUBLE = np.dtype(np.float32), np.dtype(np.float64)
+
 Rows = npt.NDArray[np.floating]
 Sums = npt.NDArray[np.float64]
 
@@ -58,11 +60,11 @@ def magnitudes(rows: Rows) -> Sums:
     is summed 64 entries at a time before widening, which halves the cost. The relative error is at most 4e-7, and far smaller
     for long rows.
     """
-    if rows.dtype != np.float32 or rows.shape[1] <= _FEW:
+    if rows.dtype != _SINGLE or rows.shape[1] <= _FEW:
         return wide_magnitudes(rows)
-    with np.errstate(over="ignore"):
-        sums = _sums(rows, np.abs, np.dtype(np.float32))
-    if (doubtful := ~np.isfinite(sums)).any():
+    sums = _sums(rows, np.abs, _SINGLE)
+    if not sums.max(initial=0.0) < math.inf:
+        doubtful = ~np.isfinite(sums)
         sums[doubtful] = wide_magnitudes(rows[doubtful])
     return sums
 
@@ -72,10 +74,9 @@ def squares(rows: Rows) -> Sums:
 
     Accuracy is as for `magnitudes` at any scale: rows whose squares overflow or underflow in float32 are summed in float64.
     """
-    if rows.dtype != np.float32 or rows.shape[1] <= _FEW:
+    if rows.dtype != _SINGLE or rows.shape[1] <= _FEW:
         return wide_squares(rows)
-    with np.errstate(over="ignore", under="ignore"):
-        sums = _sums(rows, np.square, np.dtype(np.float32))
+    sums = _sums(rows, np.square, _SINGLE)
     if (doubtful := ~((sums > rows.shape[1] * _TINY) & np.isfinite(sums))).any():
         sums[doubtful] = wide_squares(rows[doubtful])
     return sums
@@ -83,14 +84,12 @@ def squares(rows: Rows) -> Sums:
 
 def wide_magnitudes(rows: Rows) -> Sums:
     """Return the l1 norm of each row, summed entirely in float64."""
-    with np.errstate(over="ignore"):
-        return _sums(rows, np.abs, np.dtype(np.float64))
+    return _sums(rows, np.abs, _DOUBLE)
 
 
 def wide_squares(rows: Rows) -> Sums:
     """Return the squared l2 norm of each row, summed entirely in float64; infinite on overflow."""
-    with np.errstate(over="ignore", under="ignore"):
-        return _sums(rows, np.square, np.dtype(np.float64))
+    return _sums(rows, np.square, _DOUBLE)
 
 
 def total(values: npt.NDArray[np.float64]) -> Sums:
@@ -110,11 +109,17 @@ def total(values: npt.NDArray[np.float64]) -> Sums:
 def _sums(rows: Rows, of: np.ufunc, dtype: np.dtype[np.floating]) -> Sums:
     """Return the row sums of ``of(rows)``: groups of 64 entries are summed in ``dtype``, and the groups in float64."""
     k, d = rows.shape
-    name = f"{'wide_' if dtype == np.float64 else ''}{'magnitudes' if of is np.abs else 'squares'}_f{8 * rows.itemsize}"
+    name = f"{'wide_' if dtype is _DOUBLE else ''}{'magnitudes' if of is np.abs else 'squares'}_f{8 * rows.itemsize}"
     if rows.flags.c_contiguous and (kernel := kernels.kernel(name)) is not None:
         sums, parts = np.empty(k), np.empty(d // _SHORT + _SHORT)
         kernel(kernels.address(sums), kernels.address(parts), kernels.address(rows), k, d)
         return sums
+    return _sums_with_numpy(rows, of, dtype)
+
+
+@np.errstate(over="ignore", under="ignore")
+def _sums_with_numpy(rows: Rows, of: np.ufunc, dtype: np.dtype[np.floating]) -> Sums:
+    k, d = rows.shape
     step = max(1, _ENTRIES // max(1, d))  # rows at a time
     if k > step:
         return np.concatenate([_sums(rows[first : first + step], of, dtype) for first in range(0, k, step)])
@@ -160,8 +165,6 @@ _SHORT_VECTOR = 256
 _LONG = 4096
 """The norm of a vector longer than this is computed in float64 chunks. Up to it, converting all at once is twice as fast."""
 
-_REALS = (np.dtype(np.float32), np.dtype(np.float64))
-
 
 def vector_norm(x: Tensor, order: float) -> float:
     """Return the l1, l2 or max norm (``order`` 1, 2 or inf) of a finite floating tensor of any shape, summed in float64.
@@ -187,7 +190,7 @@ def array_norm(x: npt.NDArray[np.floating], order: float = 2) -> float:
     if order == 1:
         return _sum(x, np.abs)
     norm = math.sqrt(_sum(x, np.square))
-    if x.dtype != np.float64 or _SQUARABLE[0] < norm < _SQUARABLE[1]:
+    if x.dtype != _DOUBLE or _SQUARABLE[0] < norm < _SQUARABLE[1]:
         return norm
     peak = _largest(x)
     return peak * math.sqrt(_sum(x / peak, np.square)) if 0 < peak < math.inf else norm
@@ -208,7 +211,7 @@ def _sum(x: npt.NDArray[np.floating], of: np.ufunc) -> float:
     if x.size > _LONG:
         return float((wide_magnitudes if of is np.abs else wide_squares)(x[None])[0])
     if x.size > _SHORT_VECTOR:
-        if of is np.square and x.dtype in _REALS and x.flags.c_contiguous:
+        if of is np.square and x.dtype in (_SINGLE, _DOUBLE) and x.flags.c_contiguous:
             kernel = kernels.kernel(f"folded_squares_f{8 * x.itemsize}")
             if kernel is not None:
                 result = np.empty(1)
