@@ -14,7 +14,7 @@ import numpy as np
 from flwr.app import Array
 
 from flwr_robustcomp.compressors.coding.inflate import inflate
-from flwr_robustcomp.compressors.coding.values import Values, narrowed, numpy_dtype
+from flwr_robustcomp.compressors.coding.values import Values, bands, narrowed, numpy_dtype
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, working_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire.npy import MAX_SIDES
@@ -35,19 +35,32 @@ class Kind(IntEnum):
     REST = 2  # the lower 17 bits of each float32, which make a rounded array exact
 
 
-def nearest(values: Values) -> Values:
-    """Round values to seven significant bits, via float32 and with ties away from zero.
+def nearest(values: Values, out: Values | None = None) -> Values:
+    """Round values to seven significant bits, via float32 and with ties away from zero. The result may be in ``out``.
 
     If bfloat16 holds all the float32 values exactly, they keep their eight significant bits.
     """
     if dtype_name(values.dtype) == "bfloat16":
         return values
-    with np.errstate(over="ignore"):
-        bits = values.astype(np.float32).view(np.uint32)
-    if bits.astype(np.uint16).any():
-        bits += 0x10000
-        bits &= 0xFFFE0000
-    return narrowed(bits.view(np.float32), dtype_name(values.dtype))
+    if out is None:
+        out = np.empty(values.shape, values.dtype)
+    carry, mask = _rounding_of(values)
+    for band, result in bands(values, out):
+        bits = _float_bits(band) + carry
+        bits &= mask
+        result[:] = narrowed(bits.view(np.float32), dtype_name(out.dtype))
+    return out
+
+
+def _rounding_of(values: Values) -> tuple[int, int]:
+    """Return what `nearest` adds to the bits of each float32, and the bits that it then keeps."""
+    if any(_float_bits(band).astype(np.uint16).any() for (band,) in bands(values)):
+        return 0x10000, 0xFFFE0000
+    return 0, 0xFFFF0000
+
+
+def _float_bits(values: Values) -> Values:
+    return narrowed(values, "float32").view(np.uint32)
 
 
 def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
@@ -62,21 +75,22 @@ def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
             bits = values.view(np.uint32)
             planes = [bits, bits >> 8, bits >> 16 & 1]
         else:
-            low, high = _upper_bytes(nearest(values))
-            planes = [high << 1 | low >> 7, high & 0x80 | low & 0x7F]  # the exponent, then the sign and the mantissa
+            planes = [*_split(nearest(values))]
         coder = zlib.compressobj(memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
         for plane in planes:  # each gets its own codes
-            parts += [coder.compress(plane.astype(np.uint8, copy=False).tobytes()), coder.flush(zlib.Z_BLOCK)]
+            parts += [coder.compress(np.ascontiguousarray(plane, np.uint8).data), coder.flush(zlib.Z_BLOCK)]
         parts.append(coder.flush())
     return Array(dtype, values.shape, STYPE, b"".join(parts))
 
 
-def _upper_bytes(values: Values) -> tuple[Values, Values]:
-    """Return the third and the fourth byte of each value as a float32, which are all that bfloat16 has."""
-    if dtype_name(values.dtype) != "bfloat16":
-        values = narrowed(values, "float32")
-    entries = values.ravel().view(np.uint8).reshape(values.size, -1)
-    return entries[:, -2].copy(), entries[:, -1].copy()
+def _split(values: Values) -> Values:
+    """Return the two planes of rounded values: their exponents as float32, then their signs with their mantissas."""
+    planes = np.empty((2, values.size), np.uint8)
+    for band, exponents, rests in bands(values, *planes):
+        upper = (_float_bits(band) >> 16).astype(np.uint16)  # all that bfloat16 has
+        exponents[:] = upper >> 7
+        rests[:] = upper >> 8 & 0x80 | upper & 0x7F
+    return planes
 
 
 def read(array: Array, old: Values | None = None) -> Values:

@@ -121,6 +121,17 @@ def test_each_phase_grows_only_by_the_model_that_is_its_result(dtype, bits, larg
     assert aggregating < 1.6  # the sum, which gives way to the next model
 
 
+def test_a_change_that_leaves_some_rows_alone_makes_no_copy_but_the_next_replica(large_arrays):
+    def asking(layers):
+        rounds = Rounds(torch.float32, 2, layers)
+        first = from_arrays(rounds.model)
+        rounds.play(1).model = to_arrays({name: w + 1e-4 * w * drawn(1) for name, w in first.items()})
+        return np.array([rounds.size, allocated(rounds.ask)])
+
+    size, asked = asking(8) - asking(4)
+    assert asked < 1.5 * size
+
+
 @DTYPES
 @pytest.mark.parametrize("bits", [2, 0.25])
 def test_momentum_and_its_step_stay_folded_and_in_the_models_precision(dtype, bits, large_arrays, caplog):

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from flwr.app import Array
 
+from flwr_robustcomp.compressors.coding import values
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire.rounded import STYPE, Kind, nearest, read, write
 
@@ -16,6 +17,14 @@ GOLDEN = {
     Kind.ROUND: "01",
     Kind.REST: "0278016298c5708c81012086990cab191800626064606460040c00228502a8",
 }
+
+
+def test_one_entry_in_any_band_decides_that_all_keep_seven_bits(monkeypatch):
+    monkeypatch.setattr(values, "BAND", 4)
+    x = np.full(10, 1.0078125, np.float32)
+    assert (read(write(x, "float32")) == x).all()
+    x[-1] = 1.01
+    assert (read(write(x, "float32")) == 1.015625).all()
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.ops.norms import array_norm, vector_norm
 from flwr_robustcomp.compressors.payload import dtype_name, working_name
 from flwr_robustcomp.errors import WireError
 
@@ -29,7 +29,8 @@ __all__ = [
     "bands",
     "check_finite",
     "check_scale",
-    "differences",
+    "combine",
+    "distance",
     "in_dtype",
     "is_finite",
     "narrowed",
@@ -82,8 +83,10 @@ def as_view(tensor: Tensor) -> Values:
 
 def narrowed(values: Values, dtype: str) -> Values:
     """Cast values to the named dtype, without a copy if they already have it."""
+    if dtype_name(values.dtype) == dtype:
+        return values
     with np.errstate(over="ignore", invalid="ignore"):
-        if dtype == "bfloat16" and dtype_name(values.dtype) != dtype:
+        if dtype == "bfloat16":
             return _cast(values.astype(np.float32, copy=False), dtype, "round_to_bfloat16")  # as torch rounds a double
         return values.astype(numpy_dtype(dtype), copy=False)
 
@@ -112,7 +115,7 @@ def bands(*arrays: Values) -> Iterator[tuple[Values, ...]]:
     """Yield the same `BAND` of flat entries of some equally large arrays. Those of a contiguous array are views."""
     flat = [array.reshape(-1) for array in arrays]
     for start in range(0, flat[0].size, BAND):
-        yield tuple(entries[start : start + BAND] for entries in flat)
+        yield tuple([entries[start : start + BAND] for entries in flat])
 
 
 def rounded(values: Values, dtype: str) -> Values:
@@ -135,13 +138,22 @@ def in_dtype(tensor: Tensor, dtype: torch.dtype) -> Tensor:
     return tensor.to(dtype)
 
 
-def differences(first: Tensor, second: Tensor) -> Iterator[npt.NDArray[np.floating]]:
-    """Yield first - second for two floating CPU tensors, in working precision and a `BAND` of flat entries at a time."""
-    first, second = first.reshape(-1), second.reshape(-1)
-    for start in range(0, len(first), BAND):
-        with np.errstate(over="ignore", invalid="ignore"):
-            difference = as_numpy(first[start : start + BAND]) - as_numpy(second[start : start + BAND])
-        yield difference
+@np.errstate(over="ignore", invalid="ignore")
+def combine(operation: np.ufunc, first: Values, second: Values, out: Values) -> Values:
+    """Apply an operation to two floating arrays in working precision, and round the result into a contiguous ``out``."""
+    dtype = dtype_name(out.dtype)
+    if working_name(dtype) == dtype:
+        operation(widened(first), widened(second), out=out)
+        return out
+    for left, right, result in bands(first, second, out):
+        result[:] = narrowed(operation(widened(left), widened(right)), dtype)
+    return out
+
+
+@np.errstate(over="ignore", invalid="ignore")
+def distance(first: Values, second: Values, norm: Callable[[Values], float] = array_norm) -> float:
+    """Return the l2 distance of two floating arrays, from the ``norm`` of each `BAND`. If it is finite, so are both."""
+    return math.hypot(*[norm(widened(left) - widened(right)) for left, right in bands(first, second)])
 
 
 def is_finite(flat: Tensor) -> bool:

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.by_array import ArraySum, PackedArrays, Shapes, split_sum
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_view, bands, is_finite, widened
@@ -106,12 +107,12 @@ class SumByArray:
     @np.errstate(over="ignore", invalid="ignore")  # a strategy refuses a step that is not finite
     def subtracted_from(self, weights: Tensor, number: int, factor: float) -> Tensor:
         """Return some weights minus a multiple of the array at an index, which this takes, in the working dtype."""
-        entries = self.arrays[number].take()
+        entries = self.arrays[number].take().reshape(weights.shape)
         for band, before in bands(entries, as_view(weights)):
             if factor * self.scale != 1:
                 band *= factor * self.scale
             np.subtract(widened(before), band, out=band)
-        return torch.from_numpy(entries).reshape(weights.shape)
+        return torch.from_numpy(entries)
 
 
 StepVector = Tensor | PackedSum | SumByArray
@@ -251,8 +252,11 @@ def stepped(
     """Yield the name and value of each compressed array in ``model - step_size * step``. The values may share one buffer."""
     summed = _by_array(step)
     if summed is not None:
-        for number, slot in enumerate(layout.compressed):
-            yield slot.name, summed.subtracted_from(model[slot.name], number, step_size)
+        names = [slot.name for slot in layout.compressed]
+        arrays = kernels.streamed(
+            lambda i: summed.subtracted_from(model[names[i]], i, step_size), range(len(names)), layout.dim
+        )
+        yield from zip(names, arrays, strict=True)
         return
     parts = parts_of(spans, layout.compressed, whole=False)
     if not isinstance(step, PackedSum):  # no need for a second whole vector

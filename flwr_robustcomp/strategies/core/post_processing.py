@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import copy
+import functools
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 import numpy as np
 import torch
-from flwr.app import Array, ArrayRecord
+from flwr.app import Array
 from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.coding.values import as_numpy, as_view, differences, in_dtype
+from flwr_robustcomp.compressors.coding.values import as_numpy, as_view, distance, in_dtype
 from flwr_robustcomp.compressors.packing.exact import is_non_negative
 from flwr_robustcomp.strategies.core.next_model import agreed_ties, finite_norm, is_finite_model, project
 from flwr_robustcomp.strategies.core.round import NextModel, Round
 from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = ["NextModel", "PostProcessor", "in_dtype_of"]
@@ -51,6 +53,11 @@ class PostProcessor:
     trim: int | None
     radius: float | None = None
 
+    @functools.cached_property
+    def _numbers(self) -> dict[str, int]:
+        """The indices of the compressed arrays, by name."""
+        return {slot.name: number for number, slot in enumerate(self.round_.layout.compressed)}
+
     def __call__(
         self, arrays: Iterable[tuple[str, Tensor]], buffers: Mapping[str, Tensor], *, pruned: bool = False
     ) -> NextModel | None:
@@ -67,7 +74,6 @@ class PostProcessor:
         """
         layout = self.round_.layout
         distances: list[float] = []
-        compressed = {slot.name for slot in layout.compressed}
         finished: dict[str, Array] = {name: wire.to_array(tensor) for name, tensor in buffers.items()}
         if not is_finite_model(buffers, self.start):
             return None
@@ -76,21 +82,34 @@ class PostProcessor:
         for name, combined in arrays:
             if name in buffers:
                 continue
-            before = self.start[name]
-            after = in_dtype_of(before, combined)
-            if not is_finite_model({name: after}, self.start):
-                after = torch.where(before.isinf() & after.isnan(), before, after)  # an optimiser subtracts a mask from itself
-                if not is_finite_model({name: after}, self.start):
-                    return None
-            after = self.in_range(name, after, pruned=pruned)
+            repaired = self._repaired(name, combined, pruned=pruned)
+            if repaired is None:
+                return None
+            after, moved = repaired
             finished[name] = wire.to_array(after)
-            if name in compressed:
-                distances.extend(finite_norm(torch.from_numpy(band)) for band in differences(after, before))
+            if name in self._numbers:
+                distances.append(moved)
         for name, source in agreed_ties(self.round_.updates).items():
             if name in finished and source in finished and finished[name].shape == finished[source].shape:
                 finished[name] = copy.copy(finished[source])
-        model = ArrayRecord({name: finished[name] for name in layout.order})
+        model = record_of((name, finished[name]) for name in layout.order)
         return NextModel(wire.for_app(model, layout.app_dtypes), math.hypot(*distances))
+
+    def _repaired(self, name: str, combined: Tensor, *, pruned: bool) -> tuple[Tensor, float] | None:
+        """Return an array of the next model, and how far its finite entries have moved; None if it is not finite."""
+        before = self.start[name]
+        after = in_dtype_of(before, combined)
+        if not after.is_floating_point():
+            return after, 0.0
+        moved = distance(as_view(after), as_view(before))
+        if not (math.isfinite(moved) or is_finite_model({name: after}, self.start)):
+            after = torch.where(before.isinf() & after.isnan(), before, after)  # an optimiser subtracts a mask from itself
+            if not is_finite_model({name: after}, self.start):
+                return None
+        in_range = self.in_range(name, after, pruned=pruned)
+        if in_range is not after or not math.isfinite(moved):
+            moved = distance(as_view(in_range), as_view(before), lambda band: finite_norm(torch.from_numpy(band)))
+        return in_range, moved
 
     def _projected(self, arrays: Iterable[tuple[str, Tensor]]) -> Iterable[tuple[str, Tensor]]:
         layout = self.round_.layout
@@ -120,7 +139,7 @@ class PostProcessor:
             fallen = np.flatnonzero((values <= 0) & (values < before))
         if not fallen.size:
             return after
-        number = next((i for i, slot in enumerate(self.round_.layout.compressed) if slot.name == name), None)
+        number = self._numbers.get(name)
         sent = [self._exact_values(index, name, number, before) for index in range(len(self.round_))]
         voters = [entries for entries in sent if entries is None or not np.array_equal(entries, before)]
         kept = [entries[fallen] for entries in voters if entries is not None and (entries >= 0).all()]

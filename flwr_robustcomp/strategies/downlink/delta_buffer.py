@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from typing import Annotated, Any, Self
 
 from flwr.app import ArrayRecord, RecordDict
@@ -12,11 +10,8 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from flwr_robustcomp._internal.one_slot import OneSlot
-from flwr_robustcomp.compressors.coding.values import differences
-from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
-from flwr_robustcomp.kernels.library import each_array
 from flwr_robustcomp.strategies.flower.stateful import arrays_in
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.downlink.records import (
@@ -32,11 +27,11 @@ from flwr_robustcomp.wire.downlink.records import (
     read_snapshot,
     snapshot_record,
 )
-from flwr_robustcomp.wire.downlink.replica import Change, Replica, change_to
+from flwr_robustcomp.wire.downlink.replica import Change, Replica, for_each_array
 from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.typed_record import TypedRecord
 
-__all__ = ["DeltaBuffer", "distance"]
+__all__ = ["DeltaBuffer"]
 
 _REPLICA, _CHANGES, _VERSION = "robustcomp.downlink.replica", "robustcomp.downlink.changes", "robustcomp.downlink.version"
 """Names of the checkpoint records with the nodes' shared model copy, its buffered diffs, and its version metadata."""
@@ -57,8 +52,8 @@ class DeltaBuffer:
         self._model: OneSlot[ArrayRecord] = OneSlot()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Omit the cached dense copies of the model from a pickle; they are rebuilt on demand."""
-        return vars(self) | {"_model": OneSlot(), "replica": replace(self.replica)}
+        """Omit the cached dense copy of the model from a pickle; it is rebuilt on demand."""
+        return vars(self) | {"_model": OneSlot()}
 
     @property
     def model(self) -> ArrayRecord:
@@ -127,9 +122,8 @@ class DeltaBuffer:
         rungs = self.downlink.rungs if self.replica.version else (self.downlink.model,)
         for rung in rungs:
             compressor = None if rung is None else rung.for_round(version)
-            change = change_to(model, self.replica, compressor, buffers)
-            replica = self.replica.after(change)
-            if rung is rungs[-1] or step is None or distance(model, replica.arrays) <= self.downlink.lag * step:
+            change, replica, gap = self.replica.towards(model, for_each_array(model, compressor, buffers))
+            if step is None or gap <= self.downlink.lag * step:
                 break
         return change, replica
 
@@ -191,14 +185,3 @@ def _by_version(changes: ArrayRecord, kept: _Known) -> dict[int, ArrayRecord]:
             raise WireError(f"a change must be of a version that is known, got {label[:64]!r}")
         by_version.setdefault(int(number), ArrayRecord())[label] = array
     return by_version
-
-
-def distance(model: Mapping[str, Tensor], arrays: Mapping[str, Tensor]) -> float:
-    """Return the Euclidean distance between a model and its copy ``arrays`` over floating-point arrays, in double precision."""
-
-    def squared_distance(name: str) -> float:
-        norms = [*map(array_norm, differences(model[name].detach(), arrays[name]))]
-        return 0.0 if any(map(math.isnan, norms)) else math.hypot(*norms) ** 2  # an array with NaN or infinity travels exactly
-
-    floating = {name: tensor for name, tensor in model.items() if tensor.is_floating_point() and tensor.numel()}
-    return math.sqrt(sum(each_array(squared_distance, floating).values()))

@@ -388,7 +388,7 @@ class DownlinkEncoder:
         asked = [id_ for id_, sent in self._sent.items() if self._carries(sent, arrays) and not self._handler(sent).blind]
         if isinstance(self.contents, NegotiatedForms):
             self.contents.buffer.first_choice = first_choice
-        last_sent = self._version
+        last_sent = self.contents.version
         forms = self.contents.take(arrays, self._nodes, asked, step)
         shared: dict[object, tuple[RecordDict, frozenset[str]]] = {}
         for id_, form in forms.items():
@@ -413,16 +413,12 @@ class DownlinkEncoder:
     def _handler(self, sent: Sent) -> Handler:
         return self._nodes.by_id[sent.node].handlers[sent.kind]
 
-    @property
-    def _version(self) -> int:
-        return 0 if self.contents.buffer is None else self.contents.buffer.replica.version
-
     def _log_missed(self, forms: Mapping[int, Form], last_sent: int) -> None:
         """Log the nodes whose model copy is two or more versions behind, once per version that they hold.
 
         A node that holds the version ``last_sent`` has missed nothing, even if a rounding has just added another.
         """
-        version, missed = self._version, []
+        version, missed = self.contents.version, []
         for id_ in sorted(forms, key=lambda id_: (self._nodes.by_id[id_].version, id_)):
             if 0 < (node := self._nodes.by_id[id_]).version < min(version - 1, last_sent) and node.logged != node.version:
                 node.logged = node.version

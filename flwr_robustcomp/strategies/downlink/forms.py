@@ -25,6 +25,7 @@ from flwr_robustcomp.wire.downlink import Downlink, Form, cheapest, records
 from flwr_robustcomp.wire.downlink.records import HEADER, NOTHING, Header, Held, Version, array_bytes, arrays_digest
 from flwr_robustcomp.wire.downlink.replica import Replica, change_to, is_fast, packed_sizes
 from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.typed_record import TypedRecord
 
 __all__ = [
@@ -202,8 +203,13 @@ def _rows(name: str, *columns: list[int]) -> list[tuple[int, ...]]:
 class _QuantisedModel:
     """A round's quantised model, encoded lazily when a node first needs it."""
 
-    size: int | None = None  # bytes of Array data; None where the downlink does not use this form
+    measure: Callable[[], int | None] | None = None
     encode: Callable[[], ArrayRecord] = ArrayRecord
+
+    @functools.cached_property
+    def size(self) -> int | None:
+        """The bytes of Array data; None where the downlink does not use this form."""
+        return None if self.measure is None else self.measure()
 
     @functools.cached_property
     def record(self) -> ArrayRecord:
@@ -225,9 +231,8 @@ def _quantised(arrays: ArrayRecord, compressor: Compressor, uncompressed: tuple[
         rotated = compressor.for_round(int(records.arrays_digest(arrays), 16) % 2**32)
         return records.change_record(change_to(model, Replica.empty(), rotated, uncompressed))
 
-    return _QuantisedModel(
-        sum(packed.values()) + array_bytes(ArrayRecord({n: arrays[n] for n in arrays if n not in packed})), encode
-    )
+    size = sum(packed.values()) + array_bytes(record_of((name, arrays[name]) for name in arrays if name not in packed))
+    return _QuantisedModel(lambda: size, encode)
 
 
 _MOST_FOR_A_REPLICA = 1.5
@@ -239,6 +244,7 @@ class ModelForms:
 
     buffer_class: ClassVar[type[DeltaBuffer]] = DeltaBuffer
     _dense_size = 0
+    _weights = 0  # how many the latest model has
     _app_dtypes: Mapping[str, str] = {}  # of the latest model
 
     def __init__(self, downlink: Downlink | None, key: str) -> None:
@@ -246,6 +252,7 @@ class ModelForms:
         self._downlink = downlink
         self._quantised_model = _QuantisedModel()
         self._snapshot: ArrayRecord | None = None  # the dense form, made once for all nodes of a round
+        self._chain_sizes: dict[tuple[int, int], int | None] = {}  # by the first and the last version
         self.forget()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -270,8 +277,10 @@ class ModelForms:
 
     def _begin(self, arrays: ArrayRecord, nodes: Nodes) -> Mapping[str, Tensor]:
         self._dense_size, self._quantised_model, self._snapshot = array_bytes(arrays), _QuantisedModel(), None
-        self._app_dtypes = wire.npy.shared_model(arrays).app_dtypes
-        model = wire.shared_tensors(arrays)
+        shared = wire.npy.shared_model(arrays)
+        model, self._app_dtypes = shared.tensors, shared.app_dtypes
+        self._weights = sum(tensor.numel() for tensor in model.values())
+        self._chain_sizes = {}
         if self.buffer is not None and not self.buffer.fits(model):
             LOG.warning("\t> the model has other arrays than it had: the replica begins anew")
             self.forget()
@@ -279,15 +288,27 @@ class ModelForms:
                 node.version = 0
         return model
 
+    @property
+    def version(self) -> int:
+        """The number of the replica's latest version; 0 without a replica."""
+        return 0 if self.buffer is None else self.buffer.replica.version
+
     def held(self, version: int) -> Held:
         """Return the number and hash of a version of the shared model copy; `NOTHING` if the server no longer tracks it."""
         return NOTHING if self.buffer is None else self.buffer.at(version)
 
     def _sizes(self, version: int) -> dict[Form, int | None]:
         """Return the bytes of each encoding for a node that holds this model version; None for an unavailable encoding."""
-        chain = self._chain(version)
-        changes = None if chain is None else array_bytes(chain)
+        changes = self._chain_size(version)
         return {Form.REPLICA: changes, Form.QUANTISED: self._quantised_model.size, Form.DENSE: self._dense_size}
+
+    def _chain_size(self, version: int) -> int | None:
+        """Return the bytes of the `_chain` since a version. All nodes that hold it share the answer."""
+        key = version, self.version
+        if key not in self._chain_sizes:
+            chain = self._chain(version)
+            self._chain_sizes[key] = None if chain is None else array_bytes(chain)
+        return self._chain_sizes[key]
 
     def _rented_or_bought(self, node: Node) -> Form:
         """Choose a node's encoding: the smallest, or a dense model for it to keep once that pays off (ski rental).
@@ -372,6 +393,14 @@ def _with_format(header: Header) -> Header:
     return header.model_copy(update={"format": 3}) if is_fast(header.digest) else header
 
 
+def _rounded_size(arrays: ArrayRecord, model: Mapping[str, Tensor], names: Collection[str]) -> int | None:
+    """Estimate the bytes of a model whose named arrays are rounded; None if there are none."""
+    if not names:
+        return None
+    dense_bytes = array_bytes(record_of((name, arrays[name]) for name in names))
+    return array_bytes(arrays) - dense_bytes + sum(rounded_size(model[name].numel()) for name in names)
+
+
 class NegotiatedForms(ModelForms):
     """Puts the model into the default downlink's messages: as diffs, rounded to about ten bits per weight, or dense.
 
@@ -391,14 +420,13 @@ class NegotiatedForms(ModelForms):
         buffer = self.buffer
         known = nodes.by_id
         self._follow(model, nodes, asked, step)
-        names = buffer.roundable()
-        if names:  # the size is an estimate, because most rounds send no whole model
-            dense_bytes = array_bytes(ArrayRecord({name: arrays[name] for name in names}))
-            rounded_bytes = sum(rounded_size(model[name].numel()) for name in names)
-            self._quantised_model = _QuantisedModel(self._dense_size - dense_bytes + rounded_bytes, lambda: buffer.whole(names))
+        roundable = functools.cache(buffer.roundable)  # most rounds send no whole model
+        self._quantised_model = _QuantisedModel(
+            lambda: _rounded_size(arrays, model, roundable()), lambda: buffer.whole(roundable())
+        )
         lacking = [known[id_] for id_ in asked if not known[id_].pause and self._cheapest(known[id_]) is Form.QUANTISED]
         if lacking and buffer.age and self._may_round(lacking, len(asked)):
-            buffer.round(names, model)
+            buffer.round(roundable(), model)
         forms = {}
         for id_ in asked:
             forms[id_] = self._cheapest(known[id_], whole=known[id_].pause > 0)
@@ -445,6 +473,9 @@ class NegotiatedForms(ModelForms):
         """Return the smallest encoding of the model that a node can decode; ``whole`` rules out diffs to its copy."""
         if node.needs_dense:
             return Form.DENSE
+        chain_size = None if whole else self._chain_size(node.version)
+        if chain_size is not None and chain_size < self._weights and not node.lacks:  # a whole model takes over a byte a weight
+            return Form.REPLICA
         sizes = self._sizes(node.version)
         if whole:
             sizes[Form.REPLICA] = None

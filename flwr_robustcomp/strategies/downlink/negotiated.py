@@ -26,12 +26,13 @@ from flwr_robustcomp._internal.heap import is_huge
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.arraywise.folding import sampled_places
-from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view
+from flwr_robustcomp.compressors.coding.masks import Mask
+from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view, distance
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.exact import is_decaying, same_values, size_beyond
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.kernels.library import each_array
-from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer, distance
+from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer
 from flwr_robustcomp.strategies.flower.stateful import arrays_in
 from flwr_robustcomp.wire.downlink.records import (
     Names,
@@ -41,7 +42,7 @@ from flwr_robustcomp.wire.downlink.records import (
     reference_digests,
     write_reference,
 )
-from flwr_robustcomp.wire.downlink.replica import Change, Replaced, Replica, change_of, fingerprint, lossy_arrays
+from flwr_robustcomp.wire.downlink.replica import Change, IdleRows, Replaced, Replica, fingerprint, lossy_arrays
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.rounded import Kind, nearest
@@ -171,7 +172,7 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
         if not settled and self.was_rounded:
             kept = [name for name in frozen if same_values(nearest(as_view(model[name])), before.values[name])]
             self._note(frozen_rounded=bool(kept))
-        copies = {name: before.arrays[name].to(model[name].dtype) for name in (*kept, *close)}
+        copies = {name: as_tensor(before.values[name]).to(model[name].dtype) for name in (*kept, *close)}
         self.advance({**model, **copies}, step, whole)
         self._note(gap=math.hypot(self._checksums.gap, *close.values()))
         self._refer_to_frozen()
@@ -184,20 +185,22 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
     def _close_copies(self, paused: Mapping[str, Tensor], step: float | None) -> dict[str, float]:
         """Return the errors, by name, of the ``paused`` arrays whose copies are so close that they need no further diff."""
         errors = {}
+        idle = self._idle_rows(paused)
         for name, tensor in paused.items():
             limit = _CLOSE_TO_WEIGHTS * vector_norm(tensor, 2)
             if step is not None:
                 limit = min(limit, _CLOSE_TO_LAG * self.downlink.lag * step / math.sqrt(len(paused)))
-            error = distance({name: self._aim(name, tensor)}, self.replica.arrays)
+            error = _gap(self.replica.aim(name, tensor, idle.get(name)), self.replica.values[name])
             if error <= limit:
                 errors[name] = error
         return errors
 
-    def _aim(self, name: str, tensor: Tensor) -> Tensor:
-        """Return the values towards which a compressed diff moves the copy of an array."""
-        if self.was_rounded:
-            return _moved_rows(tensor, self.replica.values[name])
-        return tensor
+    def _idle_rows(self, arrays: Mapping[str, Tensor]) -> IdleRows:
+        """Return the rows of some arrays that need no compressed diff."""
+        if not self.was_rounded:
+            return {}
+        masks = each_array(lambda name: _untrained_rows(as_view(arrays[name]), self.replica.values[name]), arrays)
+        return {name: mask for name, mask in masks.items() if mask is not None}
 
     @property
     def _bits(self) -> int:
@@ -276,31 +279,25 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
         return chain
 
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
-        aim = {**model, **{name: self._aim(name, model[name]) for name in self._checksums.lossy}}
+        idle = self._idle_rows({name: model[name] for name in self._checksums.lossy})
         rotation = 2**32 - 1 - self.replica.version  # none of the uplink's
-        for compressors in self._rungs(moves_on=self._moves_on(aim)):
+        for compressors in self._rungs(moves_on=self._moves_on(model, idle)):
             prepared = {name: compressor.for_round(rotation) for name, compressor in compressors.items()}
-            change = change_of(aim, self.replica, prepared)
-            replica = self.replica.after(change)
-            if step is None:
-                gap = 0.0
-            else:
-                gap = distance(aim, replica.arrays)
+            change, replica, gap = self.replica.towards(model, prepared, idle)
             if step is None or gap <= self.downlink.lag * (step + self._checksums.gap):  # rounding may exceed many steps
                 break
+            del change, replica  # before the next ones take as much memory
         else:
-            change = change_of(model, self.replica, {})
-            gap = 0.0
-            replica = self.replica.after(change)
-        self._note(gap=gap)
+            change, replica, gap = self.replica.towards(model, {})
+        self._note(gap=0.0 if step is None else gap)
         if self.was_rounded:
             change.update(self._rests(change, replica))
         return change, replica
 
-    def _moves_on(self, model: Mapping[str, Tensor]) -> bool:
+    def _moves_on(self, model: Mapping[str, Tensor], idle: IdleRows) -> bool:
         """Note the direction of the change towards ``model``, and return whether it continues the last one."""
         last_signs = self._checksums.signs
-        change = sampled_change(model, self.replica.values, self._checksums.lossy)
+        change = sampled_change(model, self.replica.values, set(self._checksums.lossy), idle)
         self._note(signs=signs_of(change))
         return continues(change, last_signs)
 
@@ -326,9 +323,9 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
         """Return only the missing bits for the arrays that a change replaces, and that the nodes hold rounded."""
         rests = {}
         for name, part in change.items():
-            if not (isinstance(part, Replaced) and part.dtype == "float32" and _is_roundable(new, name)):
+            if not (isinstance(part, Replaced) and part.dtype == "float32"):
                 continue
-            if nearest(new.values[name]).tobytes() == self.replica.values[name].tobytes():
+            if nearest(new.values[name]).tobytes() == self.replica.values[name].tobytes() and _is_roundable(new, name):
                 rests[name] = Replaced(new.values[name], part.dtype, Kind.REST)
         return rests
 
@@ -339,7 +336,9 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
             return []
         lossy = self._checksums.lossy + self._checksums.frozen
         large = size_beyond([values[name].size for name in lossy], _EXACT_SHARE)
-        return [name for name in lossy if values[name].size >= large and _is_roundable(self.replica, name)]
+        candidates = {name: values[name] for name in lossy if values[name].size >= large}
+        verdicts = each_array(lambda name: _is_roundable(self.replica, name), candidates)
+        return [*compress(verdicts, verdicts.values())]
 
     def whole(self, names: Collection[str]) -> ArrayRecord:
         """Serialise all arrays of the shared model copy: those in ``names`` rounded to about ten bits, the rest exact."""
@@ -348,14 +347,20 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
     def _replacements(self, rounded: Collection[str]) -> dict[str, Replaced]:
         values = self.replica.values
         dtypes = self.replica.dtypes
+        rounded = set(rounded)
         return {name: Replaced(values[name], dtypes[name], Kind.VALUES if name in rounded else None) for name in values}
 
     def round(self, names: Collection[str], model: Mapping[str, Tensor]) -> None:
         """Round the named arrays of the nodes' model copy, as a new version, and store that copy's distance to ``model``."""
-        change = {name: Replaced(nearest(self.replica.values[name]), self.replica.dtypes[name], Kind.ROUND) for name in names}
+        values = self.replica.values
+        rooms = {name: np.empty_like(values[name], order="C") for name in names}  # by this thread, as in `Replica.towards`
+        rounded = each_array(lambda name: nearest(values[name], rooms[name]), rooms)
+        change = {name: Replaced(rounded[name], self.replica.dtypes[name], Kind.ROUND) for name in names}
         replica = self.replica.after(change)
         self._append(change, replica)
-        gap = distance({name: model[name] for name in model if name not in self._checksums.frozen}, replica.arrays)
+        frozen = set(self._checksums.frozen)
+        training = {name: tensor for name, tensor in model.items() if name not in frozen and tensor.is_floating_point()}
+        gap = math.hypot(*each_array(lambda name: _gap(as_view(model[name]), replica.values[name]), training).values())
         self._note(rounded_at=replica.version, gap=gap, frozen_rounded=True)
 
     def save(self) -> RecordDict:
@@ -382,25 +387,31 @@ def rounded_size(entries: int) -> int:
     return entries * 6 // 5
 
 
+def _gap(values: Values, copy: Values) -> float:
+    """Return the distance between an array and the nodes' ``copy``. An array with NaN or infinity travels exactly."""
+    gap = distance(values, copy)
+    return 0.0 if math.isnan(gap) else gap
+
+
 def _has_noise(tensor: Tensor, copy: Values) -> bool:
     """Whether the nodes' ``copy`` of an array is neither exact nor rounded, as after a compressed diff."""
     values = as_view(tensor)
     return not (same_values(values, copy) or same_values(nearest(values), copy))
 
 
-def _moved_rows(tensor: Tensor, old: Values) -> Tensor:
-    """Return the target for the next model diff: ``tensor``, but with its untrained rows as in the nodes' copy ``old``.
+def _untrained_rows(new: Values, old: Values) -> Mask | None:
+    """Return the mask of the rows of an array that round to those of the nodes' copy ``old``; None if there are none.
 
-    A row counts as untrained if rounding it gives the row in ``old``. Such rows, common in embeddings, then cost no traffic.
+    Such rows, common in embeddings, cost no traffic.
     """
-    if old.ndim < 2 or dtype_name(tensor.dtype) == "bfloat16":  # which rounding leaves as it is
-        return tensor
-    new = as_view(tensor).reshape(len(old), -1)
+    if old.ndim < 2 or dtype_name(new.dtype) == "bfloat16":  # which rounding leaves as it is
+        return None
+    new = new.reshape(len(old), -1)
     old = old.reshape(len(old), -1)
     if not (nearest(new[:, :16]) == old[:, :16]).all(axis=1).any():  # the first columns rule out most arrays
-        return tensor
-    resting = (nearest(new) == old).all(axis=1, keepdims=True)
-    return as_tensor(np.where(resting, old, new)).to(tensor.dtype).reshape(tensor.shape)
+        return None
+    untrained: Mask = (nearest(new) == old).all(axis=1)
+    return untrained if untrained.any() else None
 
 
 def _is_roundable(replica: Replica, name: str) -> bool:
@@ -411,7 +422,7 @@ def _is_roundable(replica: Replica, name: str) -> bool:
     values = replica.values[name]
     if values.ndim == 0 or values.size == 0:
         return False
-    largest = replica.peaks[name]
+    largest = vector_norm(as_tensor(values), math.inf)
     if largest == 0:
         return True
     limit = 6e4 if replica.dtypes[name] == "float16" else 1e30
@@ -423,20 +434,22 @@ def _is_roundable(replica: Replica, name: str) -> bool:
 # -- the direction of a change, on a fixed sample of the weights ---------------------------------------------------------
 
 
+@np.errstate(over="ignore", invalid="ignore")
 def sampled_change(
-    model: Mapping[str, Tensor], replica: Mapping[str, Values], lossy: Collection[str]
+    model: Mapping[str, Tensor], replica: Mapping[str, Values], lossy: Collection[str], idle: IdleRows | None = None
 ) -> npt.NDArray[np.float64]:
-    """Return the model minus the replica in the sampled weights, with zeros outside the ``lossy`` arrays."""
+    """Return the model minus the replica in the sampled weights; zeros in ``idle`` rows and outside the ``lossy`` arrays."""
     total = sum(tensor.numel() for tensor in model.values())
     sample_size = len(sampled_places(total))
     parts = []
     for name, tensor in model.items():
         count = sample_size * tensor.numel() // total
         part = np.zeros(count)
-        if name in lossy:
+        if count and name in lossy:
             places = sampled_places(tensor.numel())[:count]
-            with np.errstate(over="ignore", invalid="ignore"):
-                part = tensor.take(as_tensor(places)).double().numpy() - replica[name].take(places).astype(np.float64)
+            part = as_view(tensor).take(places).astype(np.float64) - replica[name].take(places).astype(np.float64)
+            if idle and name in idle:
+                part[idle[name][places // (tensor.numel() // len(tensor))]] = 0
         parts.append(part)
     return np.nan_to_num(np.concatenate(parts), posinf=0, neginf=0)
 

@@ -11,29 +11,27 @@ import functools
 import hashlib
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import xxhash
 
-from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
+from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.coding.values import (
     Values,
     as_tensor,
     as_view,
     bands,
-    differences,
+    combine,
+    distance,
     is_finite,
     narrowed,
-    numpy_dtype,
-    values_in_bytes,
     widened,
 )
 from flwr_robustcomp.compressors.coding.zeros import read_zeros, write_zeros
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.exact import (
     has_scattered_zeros,
     is_fragile,
@@ -51,14 +49,16 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Added",
+    "Advance",
     "Change",
+    "IdleRows",
     "Part",
     "Replaced",
     "Replica",
-    "change_of",
     "change_to",
     "compact",
     "fingerprint",
+    "for_each_array",
     "is_fast",
     "lossy_arrays",
     "packed_sizes",
@@ -76,7 +76,7 @@ def is_fast(digest: str) -> bool:
 
 def fingerprint(tensor: Tensor) -> int:
     """Return a hash of an array's bytes, to notice that it has changed. It has 63 bits, and is at least 2**32."""
-    return xxhash.xxh3_64_intdigest(values_in_bytes(tensor.reshape(-1))) >> 1 | 1 << 32
+    return xxhash.xxh3_64_intdigest(_bytes_of(_kept(tensor))) >> 1 | 1 << 32
 
 
 def compact(values: Values, dtype: str) -> Values:
@@ -88,29 +88,25 @@ def compact(values: Values, dtype: str) -> Values:
 
 
 def _kept(tensor: Tensor) -> Values:
-    return as_view(tensor.detach().cpu())
+    return as_view(tensor if tensor.is_cpu and not tensor.requires_grad else tensor.detach().cpu())
 
 
 def _is_compressible(tensor: Tensor) -> bool:
     return dtype_name(tensor.dtype) in DTYPE_NAMES
 
 
-def plus(old: Values | None, x: Values, dtype: str, mask: bytes | None = None) -> Values:
+def plus(old: Values | None, x: Values, dtype: str, mask: bytes | None = None, out: Values | None = None) -> Values:
     """Return ``old + x`` (``x`` if ``old`` is None), rounded to the model's precision ``dtype``. May overwrite ``x``.
 
-    The result is zero where the ``mask`` says so.
+    The result is zero where the ``mask`` says so. A sum is written to ``out``, if that is given.
     """
     x = np.asarray(narrowed(x, dtype), order="C")
     if old is None:
         return x
-    with np.errstate(over="ignore", invalid="ignore"):
-        for out, old_band in bands(x, old):
-            total = widened(out)
-            total += widened(old_band)
-            out[:] = narrowed(total, dtype)
+    total = combine(np.add, x, old, out=x if out is None else out)
     if mask is not None:
-        x[read_zeros(mask, old)] = 0
-    return x
+        total[read_zeros(mask, old)] = 0
+    return total
 
 
 @dataclass(frozen=True)
@@ -134,13 +130,21 @@ class Added:
         """The array's dtype in the model."""
         return dtype_name(self.payload.dtype)
 
-    def onto(self, old: Values | None) -> Values:
-        """Return ``old`` (None for zeros) plus the decompressed difference."""
-        x = as_view(self.compressor.decompress(self.payload))
+    def onto(self, old: Values | None, room: Values | None = None) -> Values:
+        """Return ``old`` (None for zeros) plus the decompressed difference. The result may be written to the ``room``."""
+        x = self._decoded(room)
         if isinstance(self.compressor, Arraywise) or old is None:
-            return plus(old, x, self.dtype, self.zeros)
+            return plus(old, x, self.dtype, self.zeros, room)
         with np.errstate(over="ignore", invalid="ignore"):
             return compact(np.asarray(widened(old) + widened(x)), self.dtype)
+
+    def _decoded(self, room: Values | None) -> Values:
+        if room is None or type(self.compressor) is not Arraywise or working_name(self.dtype) != self.dtype:
+            return as_view(self.compressor.decompress(self.payload))
+        from flwr_robustcomp.compressors.by_array import PackedArrays  # noqa: PLC0415 - it imports torch
+
+        PackedArrays(self.compressor, [self.payload], (self.shape,)).decode(room.reshape(-1), index=0, array=0)
+        return room
 
 
 @dataclass(frozen=True)
@@ -150,11 +154,6 @@ class Replaced:
     values: Values
     dtype: str
     kind: int | None = None  # a `wire.rounded.Kind`; None to send the values dense
-
-    @classmethod
-    def by(cls, tensor: Tensor) -> Replaced:
-        """Return a replacement whose new values are a copy of ``tensor``."""
-        return cls(_kept(tensor).copy(), dtype_name(tensor.dtype))
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -171,6 +170,18 @@ Part = Added | Replaced
 
 Change = Mapping[str, Part]
 """The difference between consecutive versions of the shared model copy, by array name; arrays left out are unchanged."""
+
+
+IdleRows = Mapping[str, Mask]
+"""For some arrays, by name, the rows that a change is to leave alone."""
+
+
+class Advance(NamedTuple):
+    """A change towards a model, the replica after it, and the l2 distance that is left between the two."""
+
+    change: dict[str, Part]
+    replica: Replica
+    gap: float
 
 
 @dataclass(frozen=True)
@@ -192,16 +203,10 @@ class Replica:
         values = {name: _kept(tensor) for name, tensor in model.items()}
         return cls(version, values, {name: dtype_name(tensor.dtype) for name, tensor in model.items()})
 
-    @functools.cached_property
+    @property
     def arrays(self) -> Mapping[str, Tensor]:
         """The `values` as tensors, which share their memory."""
         return {name: as_tensor(values) for name, values in self.values.items()}
-
-    @functools.cached_property
-    def peaks(self) -> Mapping[str, float]:
-        """The largest magnitude in each floating array."""
-        floating = {name: tensor for name, tensor in self.arrays.items() if tensor.is_floating_point()}
-        return each_array(lambda name: vector_norm(floating[name], math.inf), floating)
 
     @property
     def size(self) -> int:
@@ -221,8 +226,39 @@ class Replica:
             if known is not None and (tuple(known.shape), self.dtypes[name]) != (part.shape, part.dtype):
                 has = f"{tuple(known.shape)[:8]} of {self.dtypes[name]}"
                 raise WireError(f"array {name[:64]!r} must be {has}, got {part.shape[:8]} of {part.dtype}")
-        values = {**self.values, **{name: part.onto(self.values.get(name)) for name, part in change.items()}}
-        return Replica(self.version + 1, values, {**self.dtypes, **{name: part.dtype for name, part in change.items()}})
+        return self._next(change, {name: part.onto(self.values.get(name)) for name, part in change.items()})
+
+    def towards(
+        self, model: Mapping[str, Tensor], compressors: Mapping[str, Compressor], idle: IdleRows | None = None
+    ) -> Advance:
+        """Move towards a model with the same arrays, by compressed differences for those named in ``compressors``.
+
+        The others are replaced, unless they are unchanged. The ``idle`` rows stay as they are.
+        """
+        # Allocated here, the new arrays reuse the memory of earlier ones, whichever thread fills them (see `each_array`).
+        rooms = {name: np.empty_like(_kept(model[name]), order="C") for name in compressors}
+
+        def move(name: str) -> _Moved | None:
+            aim = self.aim(name, model[name], idle.get(name) if idle else None)
+            return _moved(aim, self.values.get(name), compressors.get(name), rooms.pop(name, None))
+
+        moved = {name: each for name, each in each_array(move, model).items() if each is not None}
+        change = {name: each.part for name, each in moved.items()}
+        replica = self._next(change, {name: each.values for name, each in moved.items()})
+        return Advance(change, replica, math.hypot(*(each.gap for each in moved.values())))
+
+    def aim(self, name: str, tensor: Tensor, idle: Mask | None) -> Values:
+        """Return a model's array, but with the ``idle`` rows, if any, as they are in this replica."""
+        values = _kept(tensor)
+        if idle is None:
+            return values
+        aim = values.copy()
+        aim[idle] = self.values[name][idle]
+        return aim
+
+    def _next(self, change: Change, changed: Mapping[str, Values]) -> Replica:
+        dtypes = {**self.dtypes, **{name: part.dtype for name, part in change.items()}}
+        return Replica(self.version + 1, {**self.values, **changed}, dtypes)
 
     def model(self) -> dict[str, Tensor]:
         """Return this model copy as tensors in the model's original dtypes."""
@@ -258,39 +294,29 @@ def _bytes_of(values: Values) -> memoryview:
     return memoryview(values.ravel().view(np.uint8))  # type: ignore[arg-type]  # as numpy is typed
 
 
-def change_of(model: Mapping[str, Tensor], replica: Replica, compressors: Mapping[str, Compressor]) -> dict[str, Part]:
-    """Return the diff, by array name, that moves the shared model copy ``replica`` towards ``model``.
-
-    Unchanged arrays are omitted. Arrays named in ``compressors`` get a compressed difference, and the others are replaced.
-    """
-
-    def part_for(name: str) -> Part | None:
-        tensor = model[name].detach()
-        if name in replica.values and same_values(replica.values[name], _kept(tensor)):
-            return None
-        added = None
-        if name in compressors:
-            added = _packed(tensor, replica.arrays.get(name), peaks.get(name, 0.0), compressors[name])
-        return added or Replaced.by(tensor)
-
-    peaks = replica.peaks if compressors else {}
-    return {name: part for name, part in each_array(part_for, model).items() if part is not None}
-
-
 def change_to(
     model: Mapping[str, Tensor], replica: Replica, compressor: Compressor | None, uncompressed: Sequence[str]
 ) -> dict[str, Part]:
-    """Return the diff that moves the shared model copy ``replica`` towards ``model``, with one compressor for all arrays.
+    """Return the change of `Replica.towards` with `for_each_array`, without holding the replica after it."""
+    compressors = for_each_array(model, compressor, uncompressed)
 
-    Arrays that are not worth compressing or match ``uncompressed`` are sent exactly; so are all if ``compressor`` is None.
-    """
-    lossy = {} if compressor is None else dict.fromkeys(packed_sizes(model, compressor, uncompressed), compressor)
-    return change_of(model, replica, lossy)
+    def part_for(name: str) -> Part | None:
+        moved = _moved(_kept(model[name]), replica.values.get(name), compressors.get(name))
+        return None if moved is None else moved.part
+
+    return {name: part for name, part in each_array(part_for, model).items() if part is not None}
+
+
+def for_each_array(
+    model: Mapping[str, Tensor], compressor: Compressor | None, uncompressed: Sequence[str]
+) -> dict[str, Compressor]:
+    """Give one compressor, if any, to all arrays that are worth compressing and do not match ``uncompressed``."""
+    return {} if compressor is None else dict.fromkeys(packed_sizes(model, compressor, uncompressed), compressor)
 
 
 def packed_sizes(model: Mapping[str, Tensor], compressor: Compressor, uncompressed: Sequence[str]) -> dict[str, int]:
     """Return each array's compressed size in bytes. Omit arrays that are non-finite, must stay exact or would not shrink."""
-    exact = _exact_arrays(model, uncompressed)
+    exact = _exact_arrays(model, model, uncompressed)
     floating = {name: x for name, x in model.items() if name not in exact and x.numel() and is_finite(x.detach().reshape(-1))}
     sizes = {name: compressor.encoded_size(x.numel(), x.dtype) for name, x in floating.items()}
     return {name: size for name, size in sizes.items() if size < model[name].nbytes}
@@ -315,41 +341,63 @@ def lossy_arrays(
         before, after = replica.values[name], _kept(model[name])
         return name in decaying or (is_fragile(before, after, bits) and bool(before.any() or after.any()))
 
-    exact = unquantised_arrays(shapes, shapes.keys() - resting, fragile).union(resting, _exact_arrays(model, uncompressed))
-    return [name for name in shapes if name not in exact]
+    moved = shapes.keys() - resting
+    large = moved - unquantised_arrays(shapes, moved, lambda _: False)
+    if not large:
+        return []
+    verdicts = each_array(fragile, {name: model[name] for name in shapes if name in large})
+    lossy = large - unquantised_arrays(shapes, moved, verdicts.__getitem__)
+    lossy -= _exact_arrays(lossy, model, uncompressed)
+    return [name for name in shapes if name in lossy]
 
 
-def _exact_arrays(model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> set[str]:
-    """Return the names of the arrays that the server sends exactly.
+def _exact_arrays(names: Collection[str], model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> set[str]:
+    """Return those of a model's ``names`` whose arrays the server sends exactly.
 
     These are non-floating arrays, and those that match a pattern in ``uncompressed``. If there is any pattern, running
     statistics and masks are included too.
     """
-    exact = {name for name, x in model.items() if not _is_compressible(x) or any(fnmatchcase(name, p) for p in uncompressed)}
+    exact = {name for name in names if not _is_compressible(model[name]) or any(fnmatchcase(name, p) for p in uncompressed)}
     if uncompressed:
-        exact |= statistics_of(model) | {name for name, x in model.items() if name not in exact and is_mask(x)}
+        exact |= statistics_of(model).intersection(names)
+        exact |= {name for name in names if name not in exact and is_mask(model[name])}
     return exact
 
 
-def _minus(tensor: Tensor, old: Tensor) -> Tensor:
-    """Return the difference in the dtype of the first."""
-    dtype = dtype_name(tensor.dtype)
-    x = np.empty(tensor.shape, numpy_dtype(dtype))
-    for (out,), difference in zip(bands(x), differences(tensor, old), strict=True):
-        out[:] = narrowed(difference, dtype)
-    return as_tensor(x)
+class _Moved(NamedTuple):
+    """An `Advance` of one array."""
+
+    part: Part
+    values: Values
+    gap: float = 0.0
 
 
-def _packed(tensor: Tensor, old: Tensor | None, old_peak: float, compressor: Compressor) -> Added | None:
-    """Compress ``tensor - old``; return None if the difference or the updated array would not be finite."""
-    dtype = tensor.dtype
-    x = tensor if old is None else _minus(tensor, old)
-    if not is_finite(x.reshape(-1)):
+def _moved(aim: Values, old: Values | None, compressor: Compressor | None, room: Values | None = None) -> _Moved | None:
+    """Move an array's ``old`` values towards the ``aim``; None if they are there. The ``room`` is an array to work in."""
+    if old is not None and same_values(old, aim):
         return None
-    added = Added(compressor, compressor.compress(x))
-    if isinstance(compressor, Arraywise) and old is not None:  # the payload's norm rules out overflow without decoding
-        if has_scattered_zeros(as_view(old), _kept(tensor)):
-            added = replace(added, zeros=write_zeros(as_view(old), _kept(tensor)))
-        if compressor.norm(added.payload) + old_peak < torch.finfo(dtype).max / 2:
-            return added
-    return added if np.isfinite(narrowed(added.onto(None if old is None else as_view(old)), added.dtype)).all() else None
+    if compressor is not None and (added := _packed(aim, old, compressor, room)) is not None:
+        values = added.onto(old, room)
+        gap = distance(aim, values)
+        is_surely_finite = math.isfinite(gap) and values.dtype == aim.dtype
+        if is_surely_finite or np.isfinite(narrowed(values, added.dtype)).all():
+            return _Moved(added, values, gap)
+    values = aim.copy()
+    return _Moved(Replaced(values, dtype_name(aim.dtype)), values)
+
+
+def _packed(aim: Values, old: Values | None, compressor: Compressor, room: Values | None) -> Added | None:
+    """Compress ``aim - old``; return None if that difference is not finite."""
+    difference = aim
+    if old is not None:
+        difference = combine(np.subtract, aim, old, out=np.empty(aim.shape, aim.dtype) if room is None else room)
+    x = as_tensor(difference)
+    try:
+        payload = compressor.compress(x)
+    except ValueError:  # a test beforehand would take one more pass
+        if is_finite(x.reshape(-1)):
+            raise
+        return None
+    if isinstance(compressor, Arraywise) and old is not None and has_scattered_zeros(old, aim):
+        return Added(compressor, payload, write_zeros(old, aim))
+    return Added(compressor, payload)

@@ -11,7 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from flwr_robustcomp.compressors import Compressor, Drive, Eden, L1Sign, TopK
+from flwr_robustcomp.compressors import Arraywise, Compressor, Drive, Eden, L1Sign, TopK
+from flwr_robustcomp.compressors.arraywise.folding import Subspace
+from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire.downlink.records import Header, Held, change_record, part_of, read_changes
@@ -79,6 +81,27 @@ def test_it_follows_a_model_that_stands_still(rung: Compressor) -> None:
     assert torch.equal(replica.arrays["bn.running_mean"], model["bn.running_mean"]), "what is replaced is exact"
 
 
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64], ids=str)
+@pytest.mark.parametrize("rung", [Arraywise(), Arraywise().within(Subspace(4, 3, by_array=(4,))), Drive()], ids=str)
+def test_an_advance_has_the_replica_of_a_node_and_its_distance(rung: Compressor, dtype: torch.dtype) -> None:
+    before, step = torch.from_numpy(generator(0, "model").standard_normal((2, 90, 101)))
+    step[20:70] = 0
+    before[30:40] = -0.0
+    model = _model(1) | {"large": (before - step / 8).to(dtype)}
+    old = Replica.of(1, _model(0) | {"large": before.to(dtype)})
+    change, replica, gap = old.towards(model, {"large": rung})
+    assert isinstance(change["large"], Added)
+    assert _sent(change, Held(version=1), Held(version=2), old).fast_digest == replica.fast_digest
+    assert gap == pytest.approx(float(model["large"].double().dist(replica.arrays["large"].double())), rel=1e-6)
+
+
+def test_an_array_that_a_change_would_overflow_is_replaced() -> None:
+    largest = torch.full((4096,), torch.finfo(torch.float16).max, dtype=torch.float16)
+    below = largest - 32 * torch.from_numpy(generator(0, "model").integers(9, size=4096))
+    change, replica, gap = Replica.of(1, {"w": below}).towards({"w": largest}, {"w": Arraywise()})
+    assert (type(change["w"]), gap) == (Replaced, 0) and replica.arrays["w"].equal(largest)
+
+
 def test_what_is_the_same_is_not_sent() -> None:
     model = _model(1)
     replica = Replica.of(1, model)
@@ -94,7 +117,7 @@ def test_what_cannot_be_packed_replaces() -> None:
     change = change_to(broken, replica, Drive(), ASIDE)
     assert isinstance(change["conv.weight"], Replaced)
     huge = {**model, "double": torch.full((300,), 1.7e308, dtype=torch.float64)}
-    opposite = replica.after({"double": Replaced.by(-huge["double"])})
+    opposite = replica.after({"double": Replaced(-huge["double"].numpy(), "float64")})
     assert isinstance(change_to(huge, opposite, Drive(), ASIDE)["double"], Replaced), "the difference overflows"
 
 
@@ -103,7 +126,7 @@ def test_a_change_of_another_model_is_refused(what: str) -> None:
     replica = Replica.of(1, {"w": torch.zeros(64)})
     tensor = torch.zeros(65) if what == "shape" else torch.zeros(64, dtype=torch.float64 if what == "dtype" else torch.float32)
     with pytest.raises(WireError, match="array 'v'" if what == "name" else "array 'w' must be"):
-        replica.after({"v" if what == "name" else "w": Replaced.by(tensor)})
+        replica.after({"v" if what == "name" else "w": Replaced(tensor.numpy(), dtype_name(tensor.dtype))})
 
 
 def test_the_digest_is_of_content_and_version() -> None:
