@@ -18,7 +18,7 @@ from flwr_robustcomp.simulations.records.packages import package_digests
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
 from flwr_robustcomp.simulations.scenario import Scenario
 
-__all__ = ["Inputs", "RunFiles", "checked_files"]
+__all__ = ["Inputs", "RunFiles", "checked_files", "forget_problems"]
 
 Inputs = dict[str, str]
 """The digest of each file or folder, by a name that stays the same if the project moves."""
