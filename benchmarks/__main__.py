@@ -7,7 +7,7 @@ import argparse
 from rich.console import Console
 
 from benchmarks.harness.machine import describe
-from benchmarks.speed import imports, interfaces, large, nodes, recipe, search, smollm, superlink
+from benchmarks.speed import imports, interfaces, large, nodes, recipe, rounds, search, smollm, superlink
 
 _RECIPE = {
     "server": recipe.server,
@@ -24,6 +24,8 @@ _SUBJECTS = {
     "reversed-smollm": smollm.reversing_node,
     "deployed-sklearn": superlink.sklearn,
     "search": search.measure,
+    "rounds": rounds.beside_byzfl,
+    "arrays": rounds.many_arrays,
     "imports": imports.measure,
     "interfaces": interfaces.measure,
 }

@@ -10,7 +10,7 @@ from typing import Literal
 
 from flwr_robustcomp.observers.records.findings import findings_in
 from flwr_robustcomp.observers.records.record import RoundRecord, node_names
-from flwr_robustcomp.strategies.monitoring.diagnostics import Drops, standing_out
+from flwr_robustcomp.strategies.monitoring.drops import Drops, standing_out
 from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, node_label
 
 __all__ = ["WINDOW", "Account", "Verdict", "accounts_of"]

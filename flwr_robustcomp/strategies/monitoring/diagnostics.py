@@ -15,7 +15,7 @@ from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.finding import ROOT, Finding, grouped, ranked, table
 from flwr_robustcomp.strategies.monitoring.advice import USE_DEFAULTS, Remedies
 from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
-from flwr_robustcomp.strategies.monitoring.drops import Drops, standing_out, weigh_drops
+from flwr_robustcomp.strategies.monitoring.drops import Drops, weigh_drops
 from flwr_robustcomp.strategies.monitoring.incident import Incident
 from flwr_robustcomp.strategies.monitoring.own_suspects import OwnSuspects
 from flwr_robustcomp.strategies.monitoring.steps import StepWatch, good_by_steps
@@ -25,12 +25,10 @@ from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, Ro
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 
 __all__ = [
-    "Drops",
     "NodeWatch",
     "StepWatch",
     "WayBack",
     "common_fault",
-    "standing_out",
     "uncovered_warning",
     "unlisted_warning",
 ]
