@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import struct
 from dataclasses import dataclass
 
@@ -30,7 +31,7 @@ class Runs:
     starts: Integers
     lengths: Integers
 
-    @property
+    @functools.cached_property
     def size(self) -> int:
         """The total number of coordinates in the ranges."""
         return int(self.lengths.sum())
@@ -38,17 +39,18 @@ class Runs:
     def gather(self, x: Floats) -> Floats:
         """Return the entries of x in these ranges, concatenated."""
         entries = np.empty(self.size, x.dtype)
-        self._copy(entries, self._offsets(), x, self.starts)
+        self._copy(entries, self._offsets, x, self.starts)
         return entries
 
     def scatter(self, out: Floats, entries: Floats) -> None:
         """Write entries of the same dtype into these ranges; the inverse of `gather`."""
-        self._copy(out, self.starts, entries, self._offsets())
+        self._copy(out, self.starts, entries, self._offsets)
 
     def clear(self, out: Floats | Mask) -> None:
         """Write zeros into these ranges."""
         self._copy(out, self.starts, None, self.starts)
 
+    @functools.cached_property
     def _offsets(self) -> Integers:
         return np.cumsum(self.lengths) - self.lengths
 
@@ -121,7 +123,7 @@ class Segments:
 
 def write_mask(touched: Mask) -> bytes:
     """Serialise a boolean mask as a bitmap or, if it flips rarely (as with frozen layers), as the positions of the flips."""
-    changes = np.flatnonzero(np.diff(touched, prepend=True))
+    changes = np.flatnonzero(touched != np.concatenate(([True], touched[:-1])))
     if _is_bitmap(changes.size, touched.size):
         return pack_bits(touched)
     from flwr_robustcomp.compressors.coding.positions import write_positions  # noqa: PLC0415 - dense updates have no mask
