@@ -396,8 +396,8 @@ class ArraySum:
         folded = self.folded
         if self._array not in self._folding.arrays:
             return folded
-        entries = np.zeros(self.size, folded.dtype)
-        self._folding.add_unfolded_array(entries, folded, self._array)
+        entries = np.empty(self.size, folded.dtype)
+        self._folding.write_unfolded_array(entries, folded, self._array)
         return entries
 
     def within(self, folding: Folding, array: int) -> Floats:

@@ -277,8 +277,7 @@ def decode_array(form: Form, out: Floats, vector: Coded, array: int, rows: Mask 
         return
     folded = np.empty(math.prod(form.folding.folded_shapes[array]), out.dtype)
     _decode_folded_array(form, folded, vector, array, rows, weight)
-    out[:] = 0
-    form.folding.add_unfolded_array(out, folded, array)
+    form.folding.write_unfolded_array(out, folded, array)
 
 
 def _decode_folded_array(form: Form, out: Floats, vector: Coded, array: int, rows: Mask | None, weight: float) -> None:
