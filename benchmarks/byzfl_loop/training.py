@@ -45,7 +45,7 @@ def small_network() -> nn.Module:
 
 
 @functools.cache
-def _byzfl() -> Any:
+def load_byzfl() -> Any:
     """Import ByzFL without torchvision, which it needs only to load data, and which must fit the build of torch."""
     sys.modules["torchvision"] = mock.Mock()
     try:
@@ -104,7 +104,7 @@ def _with_default(rules: Any, default: Callable[..., Tensor]) -> SimpleNamespace
 
 def train(case: Case, data: Path) -> list[float]:
     """Return the test accuracy in % after every 50 steps, and at the end."""
-    framework = _byzfl().fed_framework
+    framework = load_byzfl().fed_framework
     loop = sys.modules["byzfl.benchmark.train"]
     rules = framework.robust_aggregator.aggregators
     defence = Aggregator(case.attackers, shapes=[array.shape for array in small_network().parameters()], seed=case.seed)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import logging
 import statistics
-import sys
 import time
 from collections.abc import Callable
 from itertools import pairwise
@@ -21,6 +20,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from benchmarks.byzfl_loop.training import load_byzfl
 from benchmarks.harness.report import Section, Table, milliseconds, times
 from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.simulations import InProcessGrid, Scenario
@@ -88,9 +88,7 @@ def _ours(case: Case, rounds: int, tick: Tick) -> None:
 
 
 def _byzfls(case: Case, rounds: int, tick: Tick) -> None:
-    with mock.patch.dict(sys.modules, torchvision=mock.Mock()):  # ByzFL needs it only to load data
-        import byzfl
-
+    byzfl = load_byzfl()
     digits, attackers = load_digits(), case.nodes // 5
     images, labels = torch.tensor(digits.data / 16, dtype=torch.float32), torch.tensor(digits.target)
     loaders = [

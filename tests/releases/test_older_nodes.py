@@ -29,6 +29,10 @@ def without_mod(message, context, call_next):
     return call_next(message, context)
 
 
+def is_summary(line):
+    return line.endswith(f"> flwr_robustcomp {__version__}")
+
+
 @pytest.fixture
 def named(caplog):
     """Return a function that runs a node for each mod, and returns the partitions in each line on older releases."""
@@ -48,7 +52,7 @@ def named(caplog):
 
         with grid_class(app, len(mods)) as grid:
             strategy.start(grid, stored.initial_model(), rounds)
-        lines = [set(re.findall(r"\d+", line)) for line in caplog.messages if __version__ in line]
+        lines = [set(re.findall(r"\d+", line)) for line in caplog.messages if __version__ in line and not is_summary(line)]
         return [[partition for node, partition in grid.partition_of.items() if str(node) in line] for line in lines]
 
     run.asked, run.seen = [], []

@@ -167,7 +167,7 @@ class Seen:
     @property
     def spread(self) -> Tensor:
         """Population standard deviation of the honest updates per coordinate, shape (d,)."""
-        return torch.cat([_deviation(columns) for columns in self.honest.split(_COLUMNS, dim=1)])
+        return torch.cat([_deviation(columns) for columns in torch.split(self.honest, _COLUMNS, dim=1)])
 
 
 def _deviation(columns: Tensor) -> Tensor:

@@ -393,12 +393,11 @@ def _with_format(header: Header) -> Header:
     return header.model_copy(update={"format": 3}) if is_fast(header.digest) else header
 
 
-def _rounded_size(arrays: ArrayRecord, model: Mapping[str, Tensor], names: Collection[str]) -> int | None:
-    """Estimate the bytes of a model whose named arrays are rounded; None if there are none."""
+def _rounded_size(dense: Mapping[str, int], weights: Mapping[str, int], names: Collection[str]) -> int | None:
+    """Estimate the bytes of a model whose named arrays are rounded, from each array's bytes and weights; None without names."""
     if not names:
         return None
-    dense_bytes = array_bytes(record_of((name, arrays[name]) for name in names))
-    return array_bytes(arrays) - dense_bytes + sum(rounded_size(model[name].numel()) for name in names)
+    return sum(dense.values()) + sum(rounded_size(weights[name]) - dense[name] for name in names)
 
 
 class NegotiatedForms(ModelForms):
@@ -421,8 +420,10 @@ class NegotiatedForms(ModelForms):
         known = nodes.by_id
         self._follow(model, nodes, asked, step)
         roundable = functools.cache(buffer.roundable)  # most rounds send no whole model
+        dense = dict(zip(arrays, map(len, wire.npy.each_stored(arrays)), strict=True))  # these keep no model alive
+        weights = {name: tensor.numel() for name, tensor in model.items()}
         self._quantised_model = _QuantisedModel(
-            lambda: _rounded_size(arrays, model, roundable()), lambda: buffer.whole(roundable())
+            lambda: _rounded_size(dense, weights, roundable()), lambda: buffer.whole(roundable())
         )
         lacking = [known[id_] for id_ in asked if not known[id_].pause and self._cheapest(known[id_]) is Form.QUANTISED]
         if lacking and buffer.age and self._may_round(lacking, len(asked)):

@@ -22,6 +22,7 @@ __all__ = [
     "flowers_loop",
     "inner_mods",
     "local_of",
+    "local_of_start",
     "loops_timeout",
     "old_servers_rounds",
     "pending_aggregates",
@@ -91,6 +92,12 @@ def rounds_of_starts(kind: type) -> list[object]:
     """Return ``num_rounds``, or None, for each calling ``start`` method of an object of this class, innermost first."""
     calls = map(_locals_of, _calls_of({"start"}))
     return [variables.get("num_rounds") for variables in calls if isinstance(variables.get("self"), kind)]
+
+
+def local_of_start(kind: type[T]) -> T | None:
+    """Return a local variable of this class from the innermost calling ``start`` that has one; None if none has."""
+    values = (value for frame in _calls_of({"start"}) for value in _locals_of(frame).values())
+    return next((value for value in values if isinstance(value, kind)), None)
 
 
 def local_of(error: BaseException, kind: type[T]) -> T | None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -13,6 +12,7 @@ from flwr.app import MetricRecord
 from flwr.serverapp.strategy import Result
 
 from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.flower.callers import local_of_start
 
 __all__ = ["only_apps_metrics"]
 
@@ -41,7 +41,7 @@ class _Hiding(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         if record.msg == _BEFORE_RESULT:
-            result = _flowers_result()
+            result = local_of_start(Result)
             self._result_lines = None if result is None else iter(str(_apps_result(result)).splitlines())
         elif record.msg == _LINE_OF_RESULT and self._result_lines is not None:
             line = next(self._result_lines, None)
@@ -52,11 +52,6 @@ class _Hiding(logging.Filter):
             record.args = (metrics,)
             return bool(metrics)
         return True
-
-
-def _flowers_result() -> Result | None:
-    frames = (frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "start")
-    return next((value for frame in frames for value in frame.f_locals.values() if isinstance(value, Result)), None)
 
 
 def _apps(metrics: MetricRecord) -> MetricRecord:

@@ -38,6 +38,14 @@ def test_stacked_gradients_are_those_of_one_by_one(model: str) -> None:
             torch.testing.assert_close(stacked[name][place], expected, rtol=1e-5, atol=1e-6 * scale)
 
 
+def test_a_convolutions_gradient_has_the_same_bits_beside_any_other_nodes():
+    problem = Classification(20, 0, model="cnn", device="cpu")
+    weights = problem.initial()
+    stacked = problem.gradients(range(20), weights, [same] * 20)
+    for partition in (0, 19):
+        assert all(stacked[name][partition].equal(alone) for name, alone in problem.gradient(partition, weights, same).items())
+
+
 def test_stacked_gradients_of_unequal_nodes_are_those_of_one_by_one() -> None:
     problem = Classification(4, 0, model="logistic", partition="sizes", sizes=[5, 9, 5, 2], device="cpu")
     assert [problem.num_examples(i) for i in range(4)] == [5, 9, 5, 2]
