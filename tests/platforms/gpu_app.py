@@ -6,7 +6,7 @@ from flwr.clientapp import ClientApp
 from torch import nn
 
 from flwr_robustcomp.clients import training_images, training_labels
-from tests.support.gpu import DEVICE
+from tests.support.pretend_device import DEVICE
 
 CLASSES = 10
 HIDDEN = 512

@@ -1,6 +1,6 @@
 """The tests that need the pretend device. It cannot be removed from a process, so test_pretend_device.py starts one for them.
 
-To run some of them: ``pytest tests/platforms/on_pretend_device.py -k root``. With ``TEST_DEVICE=cuda:0`` they use a real GPU.
+To run some of them: ``pytest tests/platforms/on_pretend_device.py -k root``.
 """
 
 import math
@@ -29,10 +29,10 @@ from flwr_robustcomp.simulations.problems.models import device_of
 from tests.platforms import gpu_app
 from tests.simulations.trial.tiny_app import run as run_app
 from tests.support.apps import app, node, request
-from tests.support.gpu import DEVICE
 from tests.support.optional import needs_byzfl
 from tests.support.parts.attacks import READY
 from tests.support.parts.compressors import COMPONENTS
+from tests.support.pretend_device import DEVICE
 
 CPU = torch.device("cpu")
 NODES = 5
@@ -83,9 +83,9 @@ def draws():
 
 def test_the_device_is_as_strict_as_a_gpu():
     tensor = torch.ones(2, device=DEVICE)
-    with pytest.raises(TypeError, match=r"(?i)numpy"):
+    with pytest.raises(TypeError, match="NumPy"):
         tensor.numpy()
-    with pytest.raises(RuntimeError, match=r"two devices|same device"):
+    with pytest.raises(RuntimeError, match="two devices"):
         tensor + torch.ones(2)
     state = torch.get_rng_state()
     assert draws() != draws()
