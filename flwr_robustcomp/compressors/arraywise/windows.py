@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -96,10 +96,6 @@ class Windows:
         touched, common = touches > 0, 2 * touches > len(self._stack)
         return None if touched.all() else touched, None if common.all() else common
 
-    @functools.cached_property
-    def _tail_edges(self) -> list[int]:
-        return [0, *accumulate(self._blocks.tails.lengths.tolist())]
-
     def of(self, array: int) -> Iterator[Window]:
         """Yield all updates' values in the array at this index, range by range in order. All-zero ranges may be skipped."""
         m = len(self._stack)
@@ -162,8 +158,7 @@ class Windows:
 
     def _tail(self, array: int) -> Floats:
         """Return all updates' scaled entries outside the blocks of the array at this index."""
-        start, stop = self._tail_edges[array : array + 2]
-        entries = self._stack.tails[:, start:stop].astype(self._dtype, copy=False)
+        entries = self._stack.tails[:, self._blocks.tail_of(array)].astype(self._dtype, copy=False)
         return entries * self._factors[:, array, None].astype(self._dtype)
 
     def at(self, array: int, ranges: Sequence[slice]) -> Iterator[Floats]:
