@@ -47,11 +47,22 @@ def cards(section: Section, verdicts: Verdicts) -> list[Card]:
 def _most_robust(section: Section, verdicts: Verdicts, attacks: list[Setting]) -> Defence | None:
     """Return the defence that withstands the most ``attacks``; None if no defence has a result under all of them.
 
-    Ties go to the defence whose worst result is best.
+    Ties go to the defence whose worst result is best. If the seeds cannot tell that from another's, a clear lead without
+    attack decides.
     """
     settings = attacks or _unattacked(section)
-    complete = [defence for defence in verdicts.worst(settings) if verdicts.faced(defence, settings)]
-    return max(complete, key=lambda defence: sum(bool(verdicts.withstands(defence, s)) for s in attacks), default=None)
+    worst = {defence: setting for defence, setting in verdicts.worst(settings).items() if verdicts.faced(defence, settings)}
+    held = {defence: sum(bool(verdicts.withstands(defence, setting)) for setting in attacks) for defence in worst}
+    best = max(worst, key=held.__getitem__, default=None)
+    if best is None:
+        return None
+    best_worst = verdicts.finals[best, worst[best]]
+    for defence, setting in worst.items():
+        is_level = held[defence] == held[best] and not verdicts.leads(best_worst, verdicts.finals[defence, setting])
+        clean, best_clean = verdicts.clean(defence), verdicts.clean(best)
+        if is_level and clean and best_clean and not clean.diverged and verdicts.leads(clean, best_clean):
+            best = defence
+    return best
 
 
 def _unattacked(section: Section) -> list[Setting]:

@@ -39,6 +39,8 @@ _CHART_WIDTH = 440
 _WRITTEN = ".written"
 """Lists the files that the last export wrote to a folder, so that the next one removes none of the user's."""
 
+_WHITE_BACKGROUND = '<rect width="100%" height="100%" fill="white"/>'
+
 
 def check_format(figures: str | None) -> None:
     """Raise `ConfigurationError` unless ``figures`` is None or a supported chart format."""
@@ -124,8 +126,8 @@ def _picture(svg: str, ending: Format) -> bytes:
             return svg.encode()
         case "pdf":
             return bytes(converter().svg_to_pdf(svg))
-        case "png":
-            return bytes(converter().svg_to_png(svg, scale=3))
+        case "png":  # without a background, the renderer turns a translucent band grey
+            return bytes(converter().svg_to_png(svg.replace(">", f">{_WHITE_BACKGROUND}", 1), scale=3))
 
 
 def _save(path: Path, data: bytes) -> None:

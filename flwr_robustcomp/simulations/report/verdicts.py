@@ -164,9 +164,13 @@ class Verdicts:
             return False
         if self._within(defence, setting, clean.mean) is not False:
             return False
+        return self.leads(clean, final)
+
+    def leads(self, first: Estimate, second: Estimate) -> bool:
+        """Whether every seed of one result is better than every seed of another, or that one has diverged."""
         if self.higher_is_better:
-            return final.diverged or max(final.values) < min(clean.values)
-        return final.diverged or min(final.values) > max(clean.values)
+            return second.diverged or max(second.values) < min(first.values)
+        return second.diverged or min(second.values) > max(first.values)
 
     def _within(self, defence: Defence, setting: Setting, reference: float) -> bool | None:
         if not self.counts(defence, setting) or math.isnan(reference):

@@ -32,6 +32,12 @@ def test_what_withstands_most_is_recommended_and_losses_are_named() -> None:
     assert "sign-flip beats" not in found
 
 
+@pytest.mark.parametrize(("lead", "recommended"), [(0.001, "ours"), (0.01, "theirs")])
+def test_a_lead_within_the_seeds_spread_yields_to_a_clear_one_without_attack(lead, recommended):
+    attacked = {(name, attack): 0.88 + lead * (name == "theirs") for name, attack in FINALS if attack != "none"}
+    assert _cards({("ours", "none"): 0.92, ("theirs", "none"): 0.82, **attacked})["Use"].headline == recommended
+
+
 def test_nothing_is_recommended_where_nothing_withstands() -> None:
     found = _cards({key: 0.9 if key[1] == "none" else 0.1 for key in FINALS})
     assert (found["Use"].headline, found["Use"].verdict) == ("none of these", "beaten")

@@ -6,6 +6,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
+from PIL import Image
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.report import export, report
@@ -38,6 +39,9 @@ def test_every_chart_becomes_a_picture(folder: Path, tmp_path: Path, ending: exp
             assert "var(" not in path.read_text(encoding="utf-8")
         else:
             assert path.read_bytes().startswith(b"%PDF" if ending == "pdf" else b"\x89PNG")
+        if ending == "png":
+            with Image.open(path) as picture:
+                assert picture.convert("RGBA").getpixel((0, 0)) == (255, 255, 255, 255)
 
 
 def test_an_unknown_format_is_refused_before_anything_is_written(folder: Path, tmp_path: Path) -> None:
