@@ -93,7 +93,7 @@ def test_dark_is_dark(site: Path, tab) -> None:
 
 
 @needs_axe
-@pytest.mark.parametrize(("page", "width", "dark"), [("reference/defence", 390, True), ("guide/deploy", 1280, False)])
+@pytest.mark.parametrize(("page", "width", "dark"), [("benchmarks/speed", 390, True), ("guide/deploy", 1280, False)])
 def test_nobody_is_shut_out(site: Path, tab, page: str, width: int, dark: bool) -> None:
     show(tab, site / f"{page}.html", width=width, dark=dark)
     assert until(

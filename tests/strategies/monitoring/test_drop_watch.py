@@ -12,7 +12,8 @@ import pytest
 from flwr_robustcomp import RoundReport
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import VectorSpread
-from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch, _binomial_tail
+from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch
+from flwr_robustcomp.strategies.monitoring.drops import _binomial_tail
 
 NODES = frozenset(range(20))
 seeds = pytest.mark.parametrize("seed", range(5))
