@@ -29,7 +29,8 @@ from benchmarks.harness.defences import (
 from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
+from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
 from flwr_robustcomp.strategies import default_defence

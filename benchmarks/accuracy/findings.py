@@ -23,7 +23,8 @@ from torch.nn import functional
 
 from benchmarks.accuracy import federations
 from benchmarks.accuracy.quick_problem import QuickProblem
-from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
+from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
 from flwr_robustcomp.strategies import RobustCompressed, RoundReport

@@ -19,7 +19,7 @@ from sklearn.model_selection import train_test_split
 
 from flwr_robustcomp import Settings, configured_mod
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.simulations.runs.run import quiet_flower
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 
 NODES, ROUNDS, SEEDS = 5, 10, range(100, 110)
 TABLES = {"FedAvg": None, "default": {}, "trim = 0": {"robustcomp.strategy.trim": 0}}

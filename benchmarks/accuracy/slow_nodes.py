@@ -17,7 +17,8 @@ from typing import Any, NamedTuple, cast
 from benchmarks.accuracy.federations import FEDERATIONS, SERVERS, UNTARGETED, attackers
 from benchmarks.accuracy.quick_problem import QuickProblem
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
+from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
 

@@ -14,7 +14,8 @@ from unittest import mock
 from benchmarks.byzfl_loop.training import Case, train
 from benchmarks.pretrained.apps import RESULTS, run_once
 from flwr_robustcomp.simulations.problems import Classification
-from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
+from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
 from flwr_robustcomp.simulations.scenario.suite import Suite, SuiteCell

@@ -19,7 +19,7 @@ from benchmarks.harness.run_config import run_config_toml
 from benchmarks.harness.stock_flower import Backend, flwr_run
 from flwr_robustcomp._internal.local_ray import local_ray_environment
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.runs.run import quiet_flower
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 
 _APP = Path(__file__).parent / "stock_app"
 _EXAMPLES_PER_NODE = 6

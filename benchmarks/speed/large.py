@@ -29,7 +29,7 @@ from benchmarks.harness.report import Section, Table
 from benchmarks.harness.worker import status
 from flwr_robustcomp import configured_mod, configured_strategy, from_arrays, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.simulations.runs.run import quiet_flower
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from flwr_robustcomp.wire.downlink.records import array_bytes
 
 __all__ = ["growth", "measure"]

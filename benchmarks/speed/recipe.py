@@ -31,7 +31,7 @@ from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.compressors.by_array import PackedArrays
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.simulations.runs.run import quiet_flower
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from flwr_robustcomp.wire.flower import addressed
 
 __all__ = [

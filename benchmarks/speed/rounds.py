@@ -24,7 +24,8 @@ from benchmarks.byzfl_loop.training import load_byzfl
 from benchmarks.harness.report import Section, Table, milliseconds, times
 from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.simulations import InProcessGrid, Scenario
-from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
+from flwr_robustcomp.simulations.runs.run import run_scenario
 
 Tick = Callable[[], None]
 

@@ -10,7 +10,8 @@ from typing import Any
 from benchmarks.accuracy.federations import SERVERS
 from benchmarks.harness.report import Section, Table, milliseconds, times
 from flwr_robustcomp.simulations import Scenario
-from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
+from flwr_robustcomp.simulations.runs.run import run_scenario
 
 _LOCAL = {"name": "classification", "training": "local"}
 _CASES: dict[str, dict[str, Any]] = {

@@ -14,7 +14,7 @@ from flwr_robustcomp.compressors import Compressor, L1Sign, LowRank
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.simulations.runs.run import quiet_flower
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from tests.support.apps import Model, app
 from tests.support.effort import effort
 from tests.support.parts.compressors import TRAINING

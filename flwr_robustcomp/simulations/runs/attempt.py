@@ -15,7 +15,8 @@ from flwr_robustcomp.simulations.records.cost import Meter
 from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.records.inputs import RunFiles
 from flwr_robustcomp.simulations.records.run_index import Evidence
-from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
+from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 
 __all__ = ["Attempt", "attempt", "run_with_evidence"]

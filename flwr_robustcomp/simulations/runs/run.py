@@ -19,12 +19,11 @@ from flwr_robustcomp.simulations.engines.ray_session import is_cluster, ray_sess
 from flwr_robustcomp.simulations.engines.ray_workers import check_workers, may_use_gpu
 from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.records.resolved import as_begun, as_checkpointed
-from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
 from flwr_robustcomp.wire.flower import server_context
 
-__all__ = ["Engine", "quiet_flower", "run_scenario"]
+__all__ = ["Engine", "run_scenario"]
 
 Engine = Literal["inprocess", "ray"]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import functools
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -53,11 +52,6 @@ class PostProcessor:
     trim: int | None
     radius: float | None = None
 
-    @functools.cached_property
-    def _numbers(self) -> dict[str, int]:
-        """The indices of the compressed arrays, by name."""
-        return {slot.name: number for number, slot in enumerate(self.round_.layout.compressed)}
-
     def __call__(
         self, arrays: Iterable[tuple[str, Tensor]], buffers: Mapping[str, Tensor], *, pruned: bool = False
     ) -> NextModel | None:
@@ -87,7 +81,7 @@ class PostProcessor:
                 return None
             after, moved = repaired
             finished[name] = wire.to_array(after)
-            if name in self._numbers:
+            if name in layout.numbers:
                 distances.append(moved)
         for name, source in agreed_ties(self.round_.updates).items():
             if name in finished and source in finished and finished[name].shape == finished[source].shape:
@@ -139,7 +133,7 @@ class PostProcessor:
             fallen = np.flatnonzero((values <= 0) & (values < before))
         if not fallen.size:
             return after
-        number = self._numbers.get(name)
+        number = self.round_.layout.numbers.get(name)
         sent = [self._exact_values(index, name, number, before) for index in range(len(self.round_))]
         voters = [entries for entries in sent if entries is None or not np.array_equal(entries, before)]
         kept = [entries[fallen] for entries in voters if entries is not None and (entries >= 0).all()]

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, Metadata, MetricRecord, RecordDict
 
+from flwr_robustcomp.wire.arrays import array_of
 from flwr_robustcomp.wire.flower import addressed, warn_renamed
 
 __all__ = ["ArrayFields", "quick_reply"]
@@ -70,7 +71,7 @@ def _filled(
     more: Mapping[str, float],
 ) -> Message:
     record = ArrayRecord()
-    record.__dict__["_data"].update({name: _quick_array(*fields) for name, fields in arrays.items()})
+    record.__dict__["_data"].update({name: array_of(*fields) for name, fields in arrays.items()})
     copied = metrics.copy()
     copied.__dict__["_data"].update(more)
     content = RecordDict()
@@ -92,9 +93,3 @@ def _filled(
     reply = Message.__new__(Message)
     reply.__dict__.update(_metadata=metadata, _content=content, _error=None)
     return reply
-
-
-def _quick_array(dtype: str, shape: tuple[int, ...], stype: str, data: bytes) -> Array:
-    array = Array.__new__(Array)
-    array.__dict__.update(dtype=dtype, shape=shape, stype=stype, data=data)
-    return array

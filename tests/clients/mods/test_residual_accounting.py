@@ -20,7 +20,7 @@ from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.compressors import QSGD, Compressor, L1Sign, TopK
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.simulations.runs.run import quiet_flower
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from tests.support.apps import app, node, request
 from tests.support.effort import effort
 

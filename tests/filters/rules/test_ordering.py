@@ -2,9 +2,11 @@ import itertools
 
 import numpy as np
 import pytest
+import torch
 
+from flwr_robustcomp import Identity
 from flwr_robustcomp.filters.rules.ordering import sorted_columns
-from flwr_robustcomp.filters.rules.trimmed_mean import trimmed_columns
+from flwr_robustcomp.filters.rules.trimmed_mean import TrimmedMean, trimmed_columns
 
 
 @pytest.mark.parametrize("k", range(1, 13))
@@ -27,3 +29,10 @@ def test_the_mass_counts_values_that_tie_at_the_boundary_as_kept():
     means, mass = trimmed_columns(np.array([[1.0, -7.0], [1.0, 2.0], [4.0, 3.0]]), 1)
     assert means.tolist() == [1.0, 2.0]
     assert (mass.total.tolist(), mass.survived.tolist()) == ([8.0, 3.0, 7.0], [1.0, 3.0, 0.0])
+
+
+def test_a_trimmed_mean_of_many_columns_is_that_of_each():
+    values = np.random.default_rng(0).normal(size=(7, 40_001)).astype(np.float32)
+    out, compressor = torch.zeros(values.shape[1]), Identity()
+    TrimmedMean().combine(out, compressor, [compressor.compress(row) for row in torch.from_numpy(values)], np.eye(7), trim=2)
+    np.testing.assert_allclose(out.numpy(), np.sort(values, axis=0)[2:5].mean(axis=0), atol=1e-6)

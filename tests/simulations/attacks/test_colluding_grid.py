@@ -22,7 +22,7 @@ from flwr_robustcomp.simulations.app import CLIENT_APP, serve
 from flwr_robustcomp.simulations.attacks import ATTACKS, InnerProduct, WarmUp
 from flwr_robustcomp.simulations.attacks.accomplice import MARK, Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
-from flwr_robustcomp.simulations.runs.run import quiet_flower
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, check_components, make_strategy
 from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.wire.downlink import DOWNLINKS

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
+from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from tests.support.effort import in_turn
 

@@ -12,7 +12,7 @@ from torch.nn import functional
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.problems import Classification
-from flwr_robustcomp.simulations.problems.models import ModelSpec, make_model
+from flwr_robustcomp.simulations.problems.models import MODELS, ModelSpec, make_model
 from flwr_robustcomp.simulations.scenario.setup import check_components, make_problem
 
 
@@ -44,6 +44,14 @@ def test_a_convolutions_gradient_has_the_same_bits_beside_any_other_nodes():
     stacked = problem.gradients(range(20), weights, [same] * 20)
     for partition in (0, 19):
         assert all(stacked[name][partition].equal(alone) for name, alone in problem.gradient(partition, weights, same).items())
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_a_built_in_network_draws_no_random_numbers(model):
+    problem = Classification(2, 0, model=model, hidden=8, width=4, samples=16, training="local", eval_examples=8, device="cpu")
+    state = torch.get_rng_state()
+    problem.evaluate(problem.train(0, problem.initial(), same, 1))
+    assert torch.get_rng_state().equal(state)
 
 
 def test_stacked_gradients_of_unequal_nodes_are_those_of_one_by_one() -> None:

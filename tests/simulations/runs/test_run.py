@@ -15,7 +15,8 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario, run_server_app
 from flwr_robustcomp.simulations.app import CLIENT_APP, server_app
-from flwr_robustcomp.simulations.runs.run import Engine, quiet_flower
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
+from flwr_robustcomp.simulations.runs.run import Engine
 from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES, byzantine_partitions
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from tests.simulations.kit import digits, small

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
 from flwr_robustcomp import Decompressed, NormThreshold, RobustCompressed, configured_strategy
-from flwr_robustcomp.simulations.runs.run import quiet_flower
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from flwr_robustcomp.strategies import median_metrics
 from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, LOOPS, NEVER, Site, TimedFederation
 from tests.support.effort import effort

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from flwr_robustcomp import Arrivals, Checkpointed, CompressionMod, Downlink, Policy, from_arrays, to_arrays
 from flwr_robustcomp.compressors import Drive, Identity, L1Sign, TopK
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
-from flwr_robustcomp.simulations.runs.run import quiet_flower
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, NormThreshold, RobustCompressed
 from flwr_robustcomp.wire.downlink.records import HELD
 from tests.strategies.streaming.slow_grid import Clock, Delay, SlowGrid
