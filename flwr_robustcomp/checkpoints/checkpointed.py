@@ -30,7 +30,7 @@ from flwr_robustcomp.checkpoints.spending import PrivacyLedger, open_ledger
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import Sampler, detach_sampler, restored_sampler, sampler_state, sampling_from, secret_seed
 from flwr_robustcomp.strategies.flower.builtin import check_nodes, is_user_code, layers_of
-from flwr_robustcomp.strategies.flower.private import PRIVATE
+from flwr_robustcomp.strategies.flower.private import PRIVATE, accountant_of
 from flwr_robustcomp.strategies.flower.stateful import has_foreign_moments, stateful
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.nodes.directory import Exclusion
@@ -288,7 +288,7 @@ class Checkpointed(Strategy):
     @contextmanager
     def _opened_ledger(self, grid: Grid) -> Iterator[PrivacyLedger]:
         nodes = grid if isinstance(grid, KeepsNodeStates) and self._counts_replies else None
-        with open_ledger(self.path.parent, self.strategy, nodes) as ledger:
+        with open_ledger(self.path.parent, accountant_of(self.strategy), nodes) as ledger:
             self._ledger = ledger
             try:
                 yield ledger

@@ -3,26 +3,27 @@
 from __future__ import annotations
 
 import math
+import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
 from flwr.app import ArrayRecord, RecordDict
 
-from flwr_robustcomp._internal.files import PRIVATE_FILE, replacing
+from flwr_robustcomp._internal.files import make_private
 from flwr_robustcomp._internal.metric_names import main_metrics, numbers_in
 from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE, read_history
 from flwr_robustcomp.checkpoints.kept import KeptRounds, earlier_snapshot
 from flwr_robustcomp.checkpoints.recovery import read_latest
-from flwr_robustcomp.checkpoints.resumption import model_in
-from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, model_in
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.strategies.progress.tracker import saved_best
 from flwr_robustcomp.wire.model_file import write_npz, write_safetensors
 
 __all__ = ["Exported", "export_model"]
 
-_WRITERS = {".safetensors": write_safetensors, ".npz": write_npz}
+_WRITERS: dict[str, Callable[[ArrayRecord, Path], None]] = {".safetensors": write_safetensors, ".npz": write_npz}
 
 
 class Exported(NamedTuple):
@@ -45,12 +46,15 @@ def export_model(folder: Path, file: Path, *, round_: int | None = None, best: b
     if latest is None:
         raise ConfigurationError(f"folder must hold the {CHECKPOINT_FILE} of Checkpointed, got {str(folder)!r}")
     exported = _best(folder, latest) if best else _of_round(folder, latest, latest.round_ if round_ is None else round_)
-    try:
-        file.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(file, mode=PRIVATE_FILE) as stream:
-            write(exported.model, stream)
-    except (KeyError, WireError) as error:
-        raise ConfigurationError(f"file must end in .npz, because safetensors cannot hold this model: {error}") from error
+    file.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(suffix=".part", dir=file.parent) as private:  # nobody sees half a file
+        draft = Path(private, file.name)
+        try:
+            write(exported.model, draft)
+        except WireError as error:
+            raise ConfigurationError(f"file must be writable, and end in .npz for a rare dtype: {error}") from error
+        make_private(draft)
+        draft.replace(file)
     return exported
 
 

@@ -16,19 +16,20 @@ from flwr_robustcomp.checkpoints.app_variables import AppVariables
 from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Entry, read_history
 from flwr_robustcomp.checkpoints.recovery import advising_rollback, read_latest
-from flwr_robustcomp.checkpoints.snapshot import Snapshot
+from flwr_robustcomp.checkpoints.snapshot import Snapshot, model_in
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.migrations.moments import with_flowers_moments
 from flwr_robustcomp.randomness import reseed_global_generators, restored_sampler
 from flwr_robustcomp.strategies import Decompressed
 from flwr_robustcomp.strategies.flower.private import PRIVATE
-from flwr_robustcomp.strategies.flower.stateful import CLIP_RECORD, SPENT_RECORD, check_state, stateful
+from flwr_robustcomp.strategies.flower.stateful import CLIP_RECORD, check_state, stateful
 from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
 from flwr_robustcomp.strategies.progress.tracker import PROGRESS_RECORDS
 from flwr_robustcomp.strategies.protected import Protected
 from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.privacy import SPENT_RECORD
 
-__all__ = ["KeepsNodeStates", "Resumption", "find_resumption", "model_in", "name_of", "restore_strategy"]
+__all__ = ["KeepsNodeStates", "Resumption", "find_resumption", "name_of", "restore_strategy"]
 
 
 @runtime_checkable
@@ -170,17 +171,6 @@ def _require_same(path: Path, subject: str, current: str, saved: str) -> None:
 def _cast(model: ArrayRecord, like: ArrayRecord) -> ArrayRecord:
     """Return a model in the dtypes of another."""
     return wire.to_arrays({name: wire.view_dense(array).to(wire.view_dense(like[name]).dtype) for name, array in model.items()})
-
-
-def model_in(snapshot: Snapshot) -> ArrayRecord:
-    """Return a checkpoint's model; ValueError if the checkpoint is incomplete."""
-    for name in ("model", "strategy", "app"):
-        if name not in snapshot.records:
-            raise ValueError(f"records must have {name!r}")
-    model = snapshot.records["model"].get("arrays")
-    if not isinstance(model, ArrayRecord):
-        raise ValueError("records must have a model, an ArrayRecord 'arrays'")
-    return model
 
 
 def _check_model(path: Path, model: ArrayRecord, initial: ArrayRecord) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, get_args
 
-from flwr.app import RecordDict
+from flwr.app import ArrayRecord, RecordDict
 
 from flwr_robustcomp._internal.files import PRIVATE_FILE, PRIVATE_FOLDER, open_regular, replacing, sync_folder
 from flwr_robustcomp.checkpoints import fields
@@ -20,7 +20,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.migrations.checkpoint import stored_settings, upgrade_checkpoint
 from flwr_robustcomp.migrations.defaults import Release
 
-__all__ = ["CHECKPOINT_FILE", "Members", "Snapshot", "read_settings", "read_snapshot", "write_snapshot"]
+__all__ = ["CHECKPOINT_FILE", "Members", "Snapshot", "model_in", "read_settings", "read_snapshot", "write_snapshot"]
 
 _ENCRYPTED = 0x1
 
@@ -111,6 +111,17 @@ class Snapshot:
     settings: dict[str, Any] | Release = field(default_factory=dict)
     experiment: dict[str, Any] = field(default_factory=dict)
     changed_defaults: tuple[str, ...] = ()
+
+
+def model_in(snapshot: Snapshot) -> ArrayRecord:
+    """Return a checkpoint's model; ValueError if the checkpoint is incomplete."""
+    for name in ("model", "strategy", "app"):
+        if name not in snapshot.records:
+            raise ValueError(f"records must have {name!r}")
+    model = snapshot.records["model"].get("arrays")
+    if not isinstance(model, ArrayRecord):
+        raise ValueError("records must have a model, an ArrayRecord 'arrays'")
+    return model
 
 
 def write_snapshot(path: Path, snapshot: Snapshot) -> None:

@@ -7,22 +7,22 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from flwr.app import ConfigRecord, RecordDict
-from flwr.serverapp.strategy import Strategy
 from pydantic import BaseModel, NonNegativeInt, ValidationError
 
 from flwr_robustcomp._internal.files import PRIVATE_FILE, open_regular, replacing, sync_folder
 from flwr_robustcomp.checkpoints.abandoned import root_of
 from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.lock import locked
-from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.flower.private import accountant_of
-from flwr_robustcomp.strategies.flower.stateful import SPENT_RECORD
+from flwr_robustcomp.wire.privacy import REPLIES_RECORD, SPENT_RECORD
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates
 
 __all__ = ["PrivacyLedger", "carry_spending", "ledger_path", "open_ledger"]
 
@@ -101,10 +101,9 @@ class PrivacyLedger:
 
 
 @contextmanager
-def open_ledger(folder: Path, strategy: Strategy, nodes: KeepsNodeStates | None) -> Iterator[PrivacyLedger]:
+def open_ledger(folder: Path, accountant: Any, nodes: KeepsNodeStates | None) -> Iterator[PrivacyLedger]:
     """Open the ledger of a locked ``folder``. Two branches must not spend at once, so an abandoned one locks the run's too."""
     path = ledger_path(folder)
-    accountant = accountant_of(strategy)
     is_shared = path.parent != folder.resolve() and (accountant is not None or path.exists())
     with locked(path.parent) if is_shared else nullcontext():
         if is_shared and not path.exists():  # then only the run's checkpoint has the latest spending
@@ -141,14 +140,8 @@ def _spending_in(snapshot: Snapshot | None) -> _Spending:
     return _Spending(format=1, accountant=accountant, replies=_replies_in(snapshot.nodes))
 
 
-def _replies_record() -> str:
-    from flwr_robustcomp.clients.mods.local_privacy import LocalPrivacy  # noqa: PLC0415 - a server does not need it
-
-    return LocalPrivacy.record
-
-
 def _replies_in(states: Mapping[int, RecordDict]) -> dict[int, int]:
-    counts = {node: state.get(_replies_record(), ConfigRecord()).get("replies") for node, state in states.items()}
+    counts = {node: state.get(REPLIES_RECORD, ConfigRecord()).get("replies") for node, state in states.items()}
     return {node: count for node, count in counts.items() if isinstance(count, int) and count > 0}
 
 
@@ -156,4 +149,4 @@ def _raise_replies(states: dict[int, RecordDict], replies: Mapping[int, int]) ->
     counted = _replies_in(states)
     for node, count in replies.items():
         if count > counted.get(node, 0):
-            states.setdefault(node, RecordDict())[_replies_record()] = ConfigRecord({"replies": count})
+            states.setdefault(node, RecordDict())[REPLIES_RECORD] = ConfigRecord({"replies": count})

@@ -1,4 +1,4 @@
-"""The record in which a node reports the privacy that it has spent. Nobody can check the figure."""
+"""The records that hold spent privacy. Nobody can check the figure that a node reports."""
 
 from __future__ import annotations
 
@@ -7,10 +7,16 @@ from typing import NamedTuple
 
 from flwr.app import ConfigRecord, RecordDict
 
-__all__ = ["RECORD", "Spent", "read", "records"]
+__all__ = ["RECORD", "REPLIES_RECORD", "SPENT_RECORD", "Spent", "read", "records"]
 
 RECORD = "robustcomp.epsilon"
 """Name of the ConfigRecord of a training reply with the node's total ``epsilon`` so far, and its ``delta``."""
+
+REPLIES_RECORD = "robustcomp.privacy"
+"""Name of the ConfigRecord in a node's state in which `LocalPrivacy` counts its ``replies``."""
+
+SPENT_RECORD = "robustcomp.privacy-spent"
+"""Name of the checkpoint's ConfigRecord with the privacy accountant's state."""
 
 
 class Spent(NamedTuple):

@@ -6,12 +6,14 @@ import sys
 
 import pytest
 
+from flwr_robustcomp import Checkpointed, configured_strategy
 from flwr_robustcomp._internal.lazy import Registry
 from flwr_robustcomp.cli.listing import KINDS
 from flwr_robustcomp.simulations.scenario.baselines import trim_word
 from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES
 from flwr_robustcomp.strategies.names import FILTER_RULES
 from flwr_robustcomp.strategies.registry import STRATEGIES, settable
+from tests.checkpoints.wards import Wards
 from tests.support.command_line import caller
 
 SUITE = """
@@ -33,12 +35,15 @@ for command in sys.argv[1:]:
 
 
 @pytest.mark.processes
-def test_commands_that_only_read_load_no_torch(tmp_path, monkeypatch, capsys):
+def test_commands_that_train_nothing_load_no_torch(tmp_path, monkeypatch, capsys):
     (tmp_path / "suite.toml").write_text(SUITE)
     monkeypatch.setattr("flwr_robustcomp.simulations.report.page.STILLS", 0)
     comparing = "compare suite.toml --out out --jobs 1"
     assert caller(tmp_path, monkeypatch, capsys)(*comparing.split()).returncode == 0
+    wards = Wards(table={"policy": {"keep_best": "accuracy"}})
+    wards.start(Checkpointed(configured_strategy(wards.stock(), wards.config), tmp_path / "run"), 2)
     commands = [*(f"list {kind}" for kind in KINDS), "report out", comparing]
+    commands += ["export run m.npz", "export run m.safetensors --best", "rollback run --to 1 --without partition-2"]
     process = subprocess.run([sys.executable, "-c", SCRIPT, *commands], cwd=tmp_path, capture_output=True, text=True)
     assert process.returncode == 0, process.stderr
     assert "6 of 6" in process.stdout

@@ -23,7 +23,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.privacy import noise_for, privacy_spent
 from flwr_robustcomp.randomness import generator, secret_gaussians
 from flwr_robustcomp.wire.flower.supernode import is_deployed
-from flwr_robustcomp.wire.privacy import Spent
+from flwr_robustcomp.wire.privacy import REPLIES_RECORD, Spent
 
 __all__ = ["LocalPrivacy"]
 
@@ -97,7 +97,7 @@ class LocalPrivacy(TrainingMod):
     2.68
     """
 
-    record = "robustcomp.privacy"
+    record = REPLIES_RECORD
     """Name of the ConfigRecord in `Context.state` that counts the node's replies."""
 
     needs_model = True  # the reply would leave without noise

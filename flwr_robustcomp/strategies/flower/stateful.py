@@ -17,10 +17,10 @@ from flwr_robustcomp.compressors.packing.layout import COMPLEX
 from flwr_robustcomp.errors import ConfigurationError, WireError, printable, require
 from flwr_robustcomp.strategies.flower.builtin import carried_by, flower_ancestors, layers_of
 from flwr_robustcomp.strategies.flower.private import PRIVATE
+from flwr_robustcomp.wire.privacy import SPENT_RECORD
 
 __all__ = [
     "CLIP_RECORD",
-    "SPENT_RECORD",
     "Stateful",
     "arrays_in",
     "check_state",
@@ -31,9 +31,6 @@ __all__ = [
 
 CLIP_RECORD = "robustcomp.clipping-norm"
 """Name of the checkpoint's ConfigRecord with the current norm of adaptive clipping."""
-
-SPENT_RECORD = "robustcomp.privacy-spent"
-"""Name of the checkpoint's ConfigRecord with the privacy accountant's state."""
 
 
 @runtime_checkable

@@ -6,7 +6,7 @@ import math
 import statistics
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from flwr.app import ArrayRecord
 from pydantic import Field
@@ -14,7 +14,9 @@ from pydantic import Field
 from flwr_robustcomp._internal.metric_names import numbers_in
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.progress.state import State
-from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 
 __all__ = ["BestModel"]
 

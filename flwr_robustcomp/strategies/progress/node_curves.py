@@ -7,6 +7,7 @@ import math
 import statistics
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from pydantic import Field
 
@@ -14,7 +15,9 @@ from flwr_robustcomp._internal.metric_names import numbers_in
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.progress.falls import Curve
 from flwr_robustcomp.strategies.progress.state import State
-from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationSample
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationSample
 
 __all__ = ["NodeCurves"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from flwr.serverapp.strategy import Result, Strategy
@@ -18,9 +18,11 @@ from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.best import BestModel
 from flwr_robustcomp.strategies.progress.falls import Curve
 from flwr_robustcomp.strategies.progress.node_curves import NodeCurves
-from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationSample
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.callers import local_of, rounds_of_starts
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationSample
 
 __all__ = ["PROGRESS_RECORDS", "Progress", "saved_best"]
 
