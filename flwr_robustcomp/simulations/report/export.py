@@ -19,6 +19,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.observers.charts import specs as charts
 from flwr_robustcomp.observers.charts.library import converter
 from flwr_robustcomp.observers.charts.palette import printed
+from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.heatmap import heat_chart
 from flwr_robustcomp.simulations.report.page import Chapter
@@ -48,8 +49,12 @@ def check_format(figures: str | None) -> None:
 
 
 def file_name(*parts: str) -> str:
-    """Join the parts into a lower-case ASCII file name that is valid on every platform."""
-    return re.sub(r"[^a-z0-9.=]+", "-", "-".join(parts).lower()).strip("-")[:_LONGEST_NAME]
+    """Join the parts into a lower-case ASCII file name that is valid on every platform.
+
+    The placeholder for a deployment's strategy, compressor and attack tells no two files apart, so it is left out.
+    """
+    name = re.sub(r"[^a-z0-9.=]+", "-", "-".join(parts).lower())
+    return name.replace(f"-{AS_DEPLOYED.name}", "").strip("-")[:_LONGEST_NAME]
 
 
 def export_tables(
