@@ -77,7 +77,7 @@ def _traffic(report: RoundReport) -> Iterator[Sample]:
 
 
 def _dense_traffic(report: RoundReport) -> Iterator[Sample]:
-    yield (), 2 * report.bytes_dense
+    yield (), 2 * report.bytes_dense + report.bytes_dense_ahead
 
 
 def _durations(report: RoundReport) -> Iterator[Sample]:

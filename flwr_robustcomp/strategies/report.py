@@ -244,9 +244,9 @@ class RoundReport:
     bytes_sent : int
         Bytes of Array data in all messages of the round, including resent ones.
     bytes_sent_ahead : int
-        Bytes of the compressed model that the nodes got for the evaluation before this round, and so need not get again.
-    bytes_dense : int
-        The bytes that these messages would have taken with the dense model.
+        The same for the evaluation before this round. Nodes that got the compressed model there need not get it again.
+    bytes_dense, bytes_dense_ahead : int
+        What ``bytes_sent`` and ``bytes_sent_ahead`` would have been with the dense model.
     forms : dict of str to int
         The number of nodes that received the model in each encoding (`Form`); empty without a `Downlink`.
     resent : dict of int to str
@@ -352,6 +352,7 @@ class RoundReport:
     bytes_to: Mapping[int, int] = field(default_factory=dict)
     privacy: Mapping[int, tuple[float, float]] = field(default_factory=dict, compare=False)
     former_ids: Mapping[int, int] = field(default_factory=dict, compare=False)
+    bytes_dense_ahead: int = 0
 
     @property
     def missed(self) -> list[int]:

@@ -43,7 +43,9 @@ def test_prometheus_scrapes_a_run(tape: Tape) -> None:
     assert value("robustcomp_updates_total", fate="kept") == ROUNDS * (NODES - 1)
     assert value("robustcomp_updates_total", fate="trimmed") == ROUNDS
     assert value("robustcomp_traffic_bytes_total", direction="up") == sum(report.bytes_received for report in reports)
-    assert value("robustcomp_dense_traffic_bytes_total") == 2 * sum(report.bytes_dense for report in reports)
+    assert value("robustcomp_dense_traffic_bytes_total") == sum(
+        2 * report.bytes_dense + report.bytes_dense_ahead for report in reports
+    )
     assert value("robustcomp_round_duration_seconds_count", station="replies") == ROUNDS
     assert value("robustcomp_round_duration_seconds_count", station="evaluation") == 2 * ROUNDS
     assert value("robustcomp_trimmed_norm_ratio_count") == ROUNDS

@@ -34,6 +34,7 @@ RoundRecord = dict[str, Any]
   replies), ``threshold`` (the largest kept norm), ``skipped`` (why the model was left as it was), and ``delta`` (the
   compression's measured contraction factor).
 - ``bytes`` of the replies, ``bytes_sent`` to the nodes, and ``bytes_dense``, the downlink's size with the dense model.
+  Where nodes evaluate, ``bytes_sent`` includes that download, whose dense size is ``bytes_dense_ahead``.
   ``forms`` counts the nodes per downlink encoding, and ``resent`` lists those sent the model again.
 - If computed: ``norms`` (minimum, median and maximum for ``honest`` and ``byzantine`` nodes), ``spread`` (heterogeneity, from
   inner products), and ``excess`` (each trimmed norm divided by the threshold).

@@ -76,6 +76,8 @@ def _record(report: RoundReport, names: Mapping[int, int]) -> RoundRecord:
         "skipped": report.skipped,
         "delta": report.delta,
     }
+    if report.bytes_dense_ahead:
+        record["bytes_dense_ahead"] = report.bytes_dense_ahead
     if report.spread is not None:
         record["spread"] = _rounded(report.spread)
     if report.minority_warning is not None:

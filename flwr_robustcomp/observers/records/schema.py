@@ -20,7 +20,7 @@ __all__ = [
     "StartLine",
 ]
 
-FORMAT = 9
+FORMAT = 10
 """The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``.
 
 A change raises it, and `flwr_robustcomp.migrations.records` converts the former one.
@@ -99,6 +99,7 @@ class RoundLine(_Line):
     bytes: _Count = 0
     bytes_sent: _Count | None = None
     bytes_dense: _Count | None = None
+    bytes_dense_ahead: _Count = 0
     forms: dict[Annotated[str, Field(max_length=20)], _Count] = {}
     resent: list[_NodeId] = []
     skipped: str | None = None

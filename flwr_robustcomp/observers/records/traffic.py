@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from flwr_robustcomp.observers.records.record import RoundRecord
 
-__all__ = ["Volume", "is_saving", "senders", "volume"]
+__all__ = ["Volume", "dense_bytes", "is_saving", "senders", "volume"]
 
 
 @dataclass(frozen=True)
@@ -21,7 +21,8 @@ class Volume:
     down : int or None
         The total of the messages to the nodes; None if it was not recorded.
     dense : int or None
-        The total in both directions if every sampled node had received and returned the dense model.
+        The total in both directions if every sampled node had received and returned the dense model, and had received it
+        again for each evaluation.
 
     Examples
     --------
@@ -46,7 +47,14 @@ class Volume:
 def volume(records: Sequence[RoundRecord]) -> Volume:
     """Sum the traffic over a run's round records."""
     down, dense = (_sum(records, name) for name in ("bytes_sent", "bytes_dense"))
-    return Volume(sum(record.get("bytes", 0) for record in records), down, None if dense is None else 2 * dense)
+    return Volume(
+        sum(record.get("bytes", 0) for record in records), down, None if dense is None else sum(map(dense_bytes, records))
+    )
+
+
+def dense_bytes(record: RoundRecord) -> int:
+    """Return what a round would have taken in both directions with the dense model, including the download to evaluate it."""
+    return int(2 * (record.get("bytes_dense") or 0) + record.get("bytes_dense_ahead", 0))
 
 
 def _sum(records: Sequence[RoundRecord], name: str) -> int | None:

@@ -11,6 +11,7 @@ from flwr_robustcomp.observers.charts.series import Chart, Series, abandoned_ser
 from flwr_robustcomp.observers.charts.specs import Panel
 from flwr_robustcomp.observers.charts.weights import weights_of
 from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.observers.records.traffic import dense_bytes
 from flwr_robustcomp.observers.watch.answers import View
 
 __all__ = ["panels_of"]
@@ -52,7 +53,7 @@ def panels_of(view: View) -> Iterator[Panel]:
 def _traffic(records: Sequence[RoundRecord]) -> Chart:
     """Chart the cumulative traffic, beside the traffic that dense models would have needed."""
     sent = _summed(record.get("bytes", 0) + (record.get("bytes_sent") or 0) for record in records)
-    dense = _summed(2 * (record.get("bytes_dense") or 0) for record in records)
+    dense = _summed(map(dense_bytes, records))
     rounds = [record["round"] for record in records]
     lines = [Series("sent", 0, rounds, sent), *([Series("dense", 7, rounds, dense)] if dense[-1] else [])]
     return _chart("traffic", "Traffic so far, both ways", records, lines, "MB")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +16,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.bits.byte_count import Bytes, of_records, of_replies
 from flwr_robustcomp.strategies.bits.controller import BitController
 from flwr_robustcomp.strategies.core.filtering import Budget
-from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
+from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder, Traffic
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.monitoring.own_suspects import is_lossy
 from flwr_robustcomp.strategies.nodes.sampling import Sampler, mark_rare_sampling
@@ -71,7 +70,7 @@ class Transport:
         if isinstance(downlink, Downlink):
             downlink = downlink.sparing(self.packing.uncompressed)
         self.downlink_encoder = DownlinkEncoder(downlink, receiver.arrays_key, self.history.nodes.label)
-        self._sent_ahead: Counter[int] = Counter()  # the compressed model's bytes in the evaluation since the last training
+        self._ahead = Traffic()  # of the evaluation since the last training
 
     def _check_late_updates(self) -> None:
         """Refuse late updates with a compressor that changes in every round. `Arraywise` does, but can be repacked."""
@@ -248,17 +247,15 @@ class Transport:
     def report_traffic(self, server_round: int, validated: ValidatedReplies) -> RoundReport:
         """Count a training round's bytes. Return its first report, with the bytes that were sent since the last one."""
         self.history.byte_count.add_training(self._bytes_sent() + of_replies(validated, self.receiver.expected))
-        report = self.downlink_encoder.traffic.account(RoundReport(server_round), self._sent_ahead)
-        self._sent_ahead = Counter()
-        return report
+        ahead, self._ahead = self._ahead, Traffic()
+        return self.downlink_encoder.traffic.account(RoundReport(server_round, bytes_dense_ahead=ahead.dense), ahead.sent_to)
 
     def receive_evaluations(self, replies: Iterable[Message]) -> list[Evaluation]:
         """Return the evaluation replies that pass validation."""
         accepted = self.evaluation.screen(self._collect(replies), self.arrivals)
         self.close_stream()
         self.history.byte_count.add_evaluation(self._bytes_sent() + of_records(reply.message.content for reply in accepted))
-        traffic = self.downlink_encoder.traffic
-        self._sent_ahead = traffic.sent_to if traffic.sent < traffic.dense else Counter()
+        self._ahead = self.downlink_encoder.traffic
         return accepted
 
     def _bytes_sent(self) -> Bytes:
