@@ -58,7 +58,7 @@ class HeatMap:
 def heat_map(section: Section, verdicts: Verdicts) -> HeatMap:
     """Return the heat map of a comparison."""
     texts = dict(zip(verdicts.finals, aligned([*verdicts.finals.values()]), strict=True))
-    best = _best(section, verdicts)
+    best = verdicts.best(texts, lambda place: (place[0].compressor, place[1]))
     partial = {cell.group for cell in section.unfinished}
 
     notes = {}
@@ -85,18 +85,6 @@ def heat_map(section: Section, verdicts: Verdicts) -> HeatMap:
     ]
     columns = [section.name_of(setting) for setting in section.settings]
     return HeatMap(columns, groups, results_table(section, verdicts, notes))
-
-
-def _best(section: Section, verdicts: Verdicts) -> set[tuple[Defence, Setting]]:
-    """Return the heat-map cells to highlight: the best defence per attack and compressor, where at least two compete."""
-    winners = set()
-    for setting in section.settings:
-        ranked: dict[str, list[Defence]] = {}
-        for defence, final in verdicts.ranked(setting):
-            if not final.diverged:
-                ranked.setdefault(defence.compressor, []).append(defence)
-        winners |= {(of[0], setting) for of in ranked.values() if len(of) > 1}
-    return winners
 
 
 def heat_chart(heat: HeatMap) -> Spec:

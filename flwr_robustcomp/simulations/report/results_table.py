@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
 from typing import NamedTuple
 
 from flwr_robustcomp.simulations.report.estimate import Estimate, aligned, legend
@@ -28,15 +27,16 @@ class _Column(NamedTuple):
 
 def results_table(section: Section, verdicts: Verdicts, notes: Mapping[_Place, str]) -> Table:
     """Return the final results, some followed by ``notes``. A backdoor adds its success, and several attacks the worst."""
+    figures = _figures(verdicts.finals)
     texts = {
         place: figure + notes.get(place, "") + BEATEN * (verdicts.grade(*place) == "beaten")
-        for place, figure in _figures(verdicts.finals, with_spread=True).items()
+        for place, figure in figures.items()
     }
-    successes = _figures(verdicts.backdoors, with_spread=True)
-    means = _figures(verdicts.finals)
+    successes = _figures(verdicts.backdoors)
 
     def results(heading: str, places: Sequence[_Place]) -> _Column:
-        return _Column(heading, {place[0]: texts[place] for place in places}, _best(verdicts, means, places))
+        best = verdicts.best({place: figures[place] for place in places}, lambda _: heading)
+        return _Column(heading, {place[0]: texts[place] for place in places}, [defence for defence, _ in best])
 
     columns = []
     for setting in section.settings:
@@ -73,16 +73,6 @@ def _protocol(section: Section) -> str:
     return "; ".join(parts)
 
 
-def _figures(finals: Mapping[_Place, Estimate], *, with_spread: bool = False) -> dict[_Place, str]:
-    """Format results with the same decimals: in full, or else only their means."""
-    texts = aligned([final if with_spread else replace(final, mark="") for final in finals.values()], with_spread=True)
-    return {place: text if with_spread else text.partition(" ± ")[0] for place, text in zip(finals, texts, strict=True)}
-
-
-def _best(verdicts: Verdicts, means: Mapping[_Place, str], column: Sequence[_Place]) -> list[Defence]:
-    """Return the defences that share the first rank, by their rounded ``means``; none unless at least two compete."""
-    ranked = sorted((place for place in column if verdicts.counts(*place)), key=verdicts.rank)
-    if len(ranked) < 2 or verdicts.finals[ranked[0]].diverged:
-        return []
-    top = ranked[0]
-    return [place[0] for place in ranked if means[place] == means[top] and verdicts.rank(place)[1] == verdicts.rank(top)[1]]
+def _figures(finals: Mapping[_Place, Estimate]) -> dict[_Place, str]:
+    """Format results and their spreads with the same decimals."""
+    return dict(zip(finals, aligned([*finals.values()], with_spread=True), strict=True))

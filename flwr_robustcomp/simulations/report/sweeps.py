@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from flwr_robustcomp._internal.metric_names import SIGNS
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.observers.charts.series import Axis, Chart, Series, axis_of
 from flwr_robustcomp.simulations.records.attacked import was_never_attacked
+from flwr_robustcomp.simulations.report.best import best_of
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.curves import metric_axis
-from flwr_robustcomp.simulations.report.estimate import Estimate, aligned, legend, tabulated
+from flwr_robustcomp.simulations.report.estimate import Estimate, legend, tabulated
 from flwr_robustcomp.simulations.report.section import Section, Study
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group
@@ -95,24 +96,15 @@ def _block(points: Sequence[Section], others: str) -> Block[Chart]:
         for column, (place, _) in enumerate(x.ticks, _LABELS)
         if place in by_place and (key, place) not in unattacked
     }
-    bold = _best(ranked, [attack for attack, _, _ in finals], points[0].better)
-    table = Table(name, caption, header, tabulated(rows), _LABELS, bold)
+    body = tabulated(rows)
+    bold = best_of(
+        ranked,
+        {(row, column): body[row][column] for row, column in ranked},
+        contest=lambda cell: (body[cell[0]][0], cell[1]),  # the attack and the column
+        rank=lambda cell: (-SIGNS[points[0].better] * ranked[cell].mean,),
+    )
+    table = Table(name, caption, header, body, _LABELS, bold)
     return Block(title, [Chart(f"{name}-{attack}", attack, panel, x, y) for attack, panel in lines.items()], table)
-
-
-def _best(cells: Mapping[tuple[int, int], Estimate], attacks: Sequence[str], better: str) -> set[tuple[int, int]]:
-    """Return the row and column of the best results in each column, as the table rounds them, among the rows of each attack."""
-    rounded = dict(zip(cells, aligned([replace(cell, mark="") for cell in cells.values()]), strict=True))
-    rivals: dict[tuple[str, int], list[tuple[int, int]]] = {}
-    for i, j in cells:
-        rivals.setdefault((attacks[i], j), []).append((i, j))
-    best = set()
-    for places in rivals.values():
-        finite = [place for place in places if not cells[place].diverged]
-        if finite and len(places) > 1:
-            top = max(finite, key=lambda place: SIGNS[better] * cells[place].mean)
-            best |= {place for place in finite if rounded[place] == rounded[top]}
-    return best
 
 
 def _panels_of(group: Group, point: Section, points: Sequence[Section], field: str) -> list[str]:

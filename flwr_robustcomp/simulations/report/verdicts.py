@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal
@@ -12,6 +12,7 @@ from typing import Literal
 from flwr_robustcomp._internal.metric_names import SIGNS
 from flwr_robustcomp.simulations.records.attacked import was_never_attacked
 from flwr_robustcomp.simulations.records.ranking import worst_of
+from flwr_robustcomp.simulations.report.best import best_of
 from flwr_robustcomp.simulations.report.estimate import Estimate, aligned
 from flwr_robustcomp.simulations.report.section import Section, Setting
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, SuiteCell
@@ -202,6 +203,14 @@ class Verdicts:
         for defence, setting in sorted((key for key in self.finals if self.counts(*key)), key=self.rank):
             ranking.setdefault(setting, []).append((defence, self.finals[defence, setting]))
         return ranking
+
+    def best(
+        self,
+        texts: Mapping[tuple[Defence, Setting], str],
+        contest: Callable[[tuple[Defence, Setting]], Hashable],
+    ) -> set[tuple[Defence, Setting]]:
+        """Return the results to set in bold, among those that a table shows as these ``texts``; see `best_of`."""
+        return best_of({key: self.finals[key] for key in texts if self.counts(*key)}, texts, contest=contest, rank=self.rank)
 
     def worst(self, settings: Collection[Setting]) -> dict[Defence, Setting]:
         """Return the attack among ``settings`` under which each defence ends worst, the best defence first."""
