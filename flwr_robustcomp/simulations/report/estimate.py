@@ -7,7 +7,10 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-__all__ = ["Estimate", "aligned", "decimals_of", "legend", "quantity", "tabulated"]
+__all__ = ["ROUNDING", "Estimate", "aligned", "decimals_of", "legend", "quantity", "tabulated"]
+
+ROUNDING = 1e-5
+"""Figures within this relative distance are the same, because another order of float32 sums moves them about so far."""
 
 _PERCENT = "\u202f%"
 

@@ -7,7 +7,7 @@ import statistics
 from dataclasses import dataclass
 from typing import Literal
 
-from flwr_robustcomp.simulations.report.estimate import Estimate
+from flwr_robustcomp.simulations.report.estimate import ROUNDING, Estimate
 
 __all__ = ["Gap", "Metric", "difference", "rounded", "shown"]
 
@@ -85,7 +85,8 @@ def difference(gap: Gap) -> str:
         return "diverged" if gap.ours.diverged else "better"
     low, high = sorted((abs(gap.ours.mean), abs(gap.theirs.mean)))
     if gap.metric.share:
-        size = f"{100 * abs(gap.mean):.1f} points"
+        points = f"{100 * abs(gap.mean):.1f}"
+        size = {"0.0": "under 0.1 points", "1.0": "1 point"}.get(points, f"{points} points")
     elif 0 < 2 * low < high:
         size = f"{rounded(high / low)} times"
     else:
@@ -94,12 +95,13 @@ def difference(gap: Gap) -> str:
 
 
 def shown(final: Estimate) -> str:
-    """Format final values as their mean ± their standard deviation."""
+    """Format final values as their mean ± their standard deviation, unless they are all the same."""
     if final.diverged:
         return "diverged"
+    varies = final.spread > ROUNDING * abs(final.mean)
     if final.metric == "accuracy":
-        return f"{100 * final.mean:.1f}" + (f"±{final.spread:.1%}" if len(final.values) > 1 else "%")
-    return f"{final.mean:.4g}" + (f"±{final.spread:.2g}" if len(final.values) > 1 else "")
+        return f"{100 * final.mean:.1f}" + (f"±{final.spread:.1%}" if varies else "%")
+    return f"{final.mean:.4g}" + (f"±{final.spread:.2g}" if varies else "")
 
 
 def rounded(value: float, digits: int = 2) -> str:

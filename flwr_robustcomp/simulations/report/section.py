@@ -10,18 +10,19 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from flwr_robustcomp._internal.metric_names import better_of
 from flwr_robustcomp.observers.charts.series import number
 from flwr_robustcomp.observers.records.record import RoundRecord, SkippedLine, measured
 from flwr_robustcomp.observers.records.state import RunState
 from flwr_robustcomp.observers.records.traffic import senders
 from flwr_robustcomp.simulations.records.caveats import MARK, footnotes
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED
-from flwr_robustcomp.simulations.report.estimate import Estimate
+from flwr_robustcomp.simulations.report.estimate import ROUNDING, Estimate
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, SuiteCell
 from flwr_robustcomp.strategies.progress.falls import ends_collapsed
 
-__all__ = ["Run", "Section", "Setting", "Study"]
+__all__ = ["Run", "Section", "Setting", "Study", "distinct"]
 
 Setting = tuple[int, str]
 """The number of Byzantine nodes and the attack's name: one column of the heat map."""
@@ -70,6 +71,26 @@ class Run:
         """Whether a metric ends so far behind its best that the server would raise the alarm. A loss has the ``sign`` -1."""
         return ends_collapsed([number(record[metric]) for record in measured(self.records, metric)], sign, metric)
 
+    def repeats(self, other: Run) -> bool:
+        """Whether a user's app has measured the same in every round of both runs, as it does if it ignores the seed."""
+        ours, theirs = self._measurements, other._measurements
+        if not ours or ours.keys() != theirs.keys():
+            return False
+        return all(math.isclose(value, theirs[key], rel_tol=ROUNDING) for key, value in ours.items())
+
+    @cached_property
+    def _measurements(self) -> dict[tuple[int, str], float]:
+        """An app's scores and losses by round and name. Its other metrics may be timings."""
+        app = self.cell.scenario.app
+        if app is None:
+            return {}
+        return {
+            (record["round"], name): number(value)
+            for record in self.records
+            for name, value in record.items()
+            if name.startswith(("server.", "nodes.", "train.")) and (name == app.metric or better_of(name))
+        }
+
     @property
     def is_unchanged_app(self) -> bool:
         """Whether this run is of a user's app with its own strategy."""
@@ -82,6 +103,11 @@ class Run:
         scenario = self.cell.scenario
         plain = scenario.strategy.name == "fed-avg" or self.is_unchanged_app
         return plain and scenario.compressor.name == "identity"
+
+
+def distinct(runs: Sequence[Run]) -> list[Run]:
+    """Return the runs of a group's seeds without those that repeat an earlier one, which are no further evidence."""
+    return [run for count, run in enumerate(runs) if not any(map(run.repeats, runs[:count]))]
 
 
 @dataclass(frozen=True)
@@ -140,7 +166,7 @@ class Section:
 
     def final(self, seeds: Sequence[Run], round_: int = -1) -> Estimate:
         """Return the metric of one group's runs as last measured by their end, or by an earlier round."""
-        so_far = (run.records if round_ < 0 else run.records[: round_ + 1] for run in seeds)
+        so_far = (run.records if round_ < 0 else run.records[: round_ + 1] for run in distinct(seeds))
         values = tuple(self.value(last) for records in so_far for last in measured(records, self.metric)[-1:])
         return Estimate(self.metric, values, self.marks.get(seeds[0].cell.group, ""))
 

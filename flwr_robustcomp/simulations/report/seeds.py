@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from flwr_robustcomp.simulations.report.section import Section, Setting
+from flwr_robustcomp.simulations.report.section import Section, Setting, distinct
 from flwr_robustcomp.simulations.report.verdicts import Defence
 
 __all__ = ["partial_note", "seeds_behind", "seeds_in_words"]
@@ -31,7 +31,7 @@ def seeds_behind(section: Section, defences: Iterable[Defence], settings: Collec
         for defence in defences
         for byzantine, attack in settings
     ]
-    by_cell = [{run.cell.scenario.seed for run in runs} for runs in cells if runs]
+    by_cell = [{run.cell.scenario.seed for run in distinct(runs)} for runs in cells if runs]
     if not by_cell:
         return "no finished seed"
     every, fewest = set[int]().union(*by_cell), min(by_cell, key=len)

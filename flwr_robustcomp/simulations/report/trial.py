@@ -10,6 +10,7 @@ from typing import Literal
 from pydantic import BaseModel, Field
 from rich import filesize
 
+from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.migrations.records import upgraded_notes
 from flwr_robustcomp.observers.records.traffic import is_saving
 from flwr_robustcomp.simulations.report.cards import Card
@@ -155,9 +156,24 @@ def _quality(results: Results, best: Recipe) -> Card:
         words += f" It skipped {best.skipped_rounds} of {results.scenario.rounds} rounds."
     if unknown := results.unjudged(best):
         words += f" These differ, and their names do not say which way is better: {join(unknown)}."
-    words += f" This rests on {seeds_in_words(best.seeds)}."
+    words += _basis(results, best, NO_ATTACK)
+    if _ignores_seeds(results):
+        words += ' To let it vary, draw from the global generators without seeding them, or read "seed" from the run config.'
     colour = "beaten" if "worse" in findings else "none" if "unclear" in findings else "holds"
     return Card(f'Quality of "{best.name}"', difference(main), words, colour)
+
+
+def _basis(results: Results, best: Recipe, attack: str) -> str:
+    """Return a sentence to append, with the seeds that count as evidence."""
+    seeds = best.distinct_seeds(attack)
+    if not _ignores_seeds(results):
+        return f" This rests on {seeds_in_words(seeds)}."
+    draws = f", and on {len(seeds)} draws of the {'plugin' if attack == NO_ATTACK else 'attack'}" if len(seeds) > 1 else ""
+    return f" This rests on one run of your app, which is the same on every seed{draws}."
+
+
+def _ignores_seeds(results: Results) -> bool:
+    return len(results.stock.distinct_seeds()) == 1 < len(results.stock.seeds)
 
 
 def _worst_site(results: Results, best: Recipe) -> Card:
@@ -208,7 +224,7 @@ def _defence(results: Results, best: Recipe) -> Card:
         words += (
             f" {join(harmless)} did not harm {stock.name} by much, and so {'shows' if len(harmless) == 1 else 'show'} no gain."
         )
-    words += f" This rests on {seeds_in_words(best.seeds_of(results.worst_attack(best)))}."
+    words += _basis(results, best, results.worst_attack(best))
     worst = best.final(results.metrics[0], results.worst_attack(best))
     colour = "beaten" if "worse" in by_result else "holds" if results.withstood(best) and not lost else "none"
     return Card("Under attack", f"{shown(worst)} under {results.worst_attack(best)}", words, colour)
@@ -248,8 +264,16 @@ def _traffic(results: Results, best: Recipe) -> Card:
     for fewer in results.with_fewer_bits(best):
         words += f' "{fewer.name}" {_drawback(results, fewer, best)}.'
     if not is_saving(factor):
-        return Card("Bytes", "no saving", words, "beaten")
+        return Card("Bytes", "no saving", f"{_why_no_saving(results, best)} {words}", "beaten")
     return Card("Bytes", f"{factor:.1f} times fewer", words, "holds")
+
+
+def _why_no_saving(results: Results, best: Recipe) -> str:
+    if best.cells[0].scenario.compressor.name == "identity":
+        return f'"{best.name}" only defends, and sends its updates dense.'
+    if best.bits and results.dimension and is_small_model([(results.dimension,)]):
+        return f"A model of only {results.dimension:,} weights travels exactly, because fewer bytes would save no time."
+    return "Nearly all bytes are in arrays or records that travel exactly (docs/guide/bits.md#what-saves-nothing)."
 
 
 def _drawback(results: Results, fewer: Recipe, best: Recipe) -> str:

@@ -17,7 +17,7 @@ from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.filtering import filtered
 from flwr_robustcomp.simulations.report.gap import Gap, Metric
 from flwr_robustcomp.simulations.report.link_time import Saving, cpu_seconds, saving
-from flwr_robustcomp.simulations.report.section import Run, Section, Study
+from flwr_robustcomp.simulations.report.section import Run, Section, Study, distinct
 from flwr_robustcomp.simulations.report.sites import WorstSite, worst_site
 from flwr_robustcomp.simulations.report.verdicts import Grade
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
@@ -81,6 +81,10 @@ class Recipe:
         """Return the seeds that have finished under an attack."""
         return sorted(seed for name, seed in self._runs if name == attack)
 
+    def distinct_seeds(self, attack: str = NO_ATTACK) -> list[int]:
+        """Return those of them whose run is no repeat of an earlier one."""
+        return [run.cell.scenario.seed for run in distinct([self._runs[attack, seed] for seed in self.seeds_of(attack)])]
+
     def final(self, metric: Metric, attack: str = NO_ATTACK, seeds: Sequence[int] | None = None) -> Estimate:
         """Return a metric's final value for each seed under an attack."""
         runs = [self._runs[attack, seed] for seed in self.seeds_of(attack) if seeds is None or seed in seeds]
@@ -122,6 +126,7 @@ class Results:
         pairs = [(probe, recipe) for probe in probes for recipe in self.recipes if probe.is_coarser_than(recipe)]
         self.futile = [probe for probe, recipe in pairs if recipe.bits == _BITS and not probe.saves_over(recipe)]
         self.scenario, self.byzantine = stock.runs[0].cell.scenario, section.settings[-1][0]
+        self.dimension = section.dimension
         self.unfinished = list(dict.fromkeys(cell.group.strategy for cell in section.unfinished))
         self.attacks = [attack for _, attack in section.settings[1:]]
         chosen = self.scenario.app.metric if self.scenario.app and self.scenario.app.metric else section.metric

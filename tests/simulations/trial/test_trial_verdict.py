@@ -2,6 +2,7 @@
 
 import html
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -102,6 +103,44 @@ def test_the_page_its_colours_and_the_printed_summary_give_one_verdict(tmp_path,
         assert ("It withstands" in text, "It does not hold under" in text) == (holds, not holds)
         assert "efault withstands" not in text and "is beaten" not in text
     assert re.findall(r'<td class="(\w+)" data-attack', page)[2:] == colours
+
+
+@pytest.mark.parametrize(("accuracy", "gap"), [(0.91, "1 point better"), (0.897, "0.3 points worse"), (0.9001, "under 0.1")])
+def test_a_gap_in_points(tmp_path, accuracy, gap):
+    assert judge(tmp_path, app=STOCK, default=([accuracy] * 3, 0.9, 10)).findings[0].headline.startswith(gap)
+
+
+@pytest.mark.parametrize(
+    ("stock", "recipe", "basis", "spreads"),
+    [
+        ([0.9, 0.9 + 1e-7, 0.9], LEVEL, "one run of your app", 0),
+        (LEVEL, [0.9, 0.91, 0.92], "3 draws", 1),
+        ([0.9, 0.91, 0.9], [0.9, 0.91, 0.9], "seeds 0, 1.", 2),
+        ([0.9, 0.91, 0.92], [0.9, 0.91, 0.92], "seeds 0 to 2", 2),
+    ],
+)
+def test_a_seed_that_repeats_a_run_counts_once(tmp_path, stock, recipe, basis, spreads):
+    study = study_of(tmp_path, app=(stock, 0.1, 10**8), default=(recipe, 0.9, 10))
+    (section,) = study.sections
+    for run in section.runs:
+        run.records[-1].update({"server.accuracy": run.records[-1]["accuracy"], "train.seconds": run.cell.scenario.seed})
+    words = verdict_of(study).findings[0].words
+    assert basis in words and words.count("±") == spreads
+    assert len(section.final(section.of(strategy="default", byzantine=0)).values) == len(set(recipe))
+
+
+@pytest.mark.parametrize(
+    ("compressor", "dimension", "reason"),
+    [("arraywise", 650, "650 weights"), ("arraywise", 10**6, "#what-saves-nothing"), ("identity", 650, "dense")],
+)
+def test_no_saving_has_its_reason(tmp_path, compressor, dimension, reason):
+    study = study_of(tmp_path, app=STOCK, default=(LEVEL, 0.9, 10**8))
+    (section,) = study.sections
+    runs = [
+        replace(run, cell=replace(run.cell, scenario=run.cell.scenario.varied(compressor=compressor))) for run in section.runs
+    ]
+    verdict = verdict_of(replace(study, sections=[replace(section, runs=runs, dimension=dimension)]))
+    assert reason in next(card.words for card in verdict.findings if card.headline == "no saving")
 
 
 def test_saved_time():
