@@ -1,16 +1,28 @@
-"""Give freed memory back to the system. glibc keeps blocks of under 32 MiB, as most layers are, among those still in use."""
+"""The memory of a process: what the garbage collector scans, and what goes back to the system."""
 
 from __future__ import annotations
 
 import ctypes
+import functools
+import gc
 import sys
 
-__all__ = ["is_huge", "trim_heap"]
+__all__ = ["freeze_imports", "is_huge", "trim_heap"]
 
 _LARGE = 1 << 25
 """From so many bytes on, glibc takes new pages for a block although it has enough freed ones."""
 
 _HUGE = 1 << 30
+
+
+@functools.cache
+def freeze_imports() -> None:
+    """Spare later garbage collections the libraries that are loaded by now. Flower's Bulyan collects for every update.
+
+    Only a process of the package's own calls this, and it acts once.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 def is_huge(model_bytes: int) -> bool:
@@ -19,7 +31,10 @@ def is_huge(model_bytes: int) -> bool:
 
 
 def trim_heap(needed: int) -> None:
-    """Release the freed pages before work that takes so many more bytes. For little work, taking them again costs more."""
+    """Release the freed pages before work that takes so many more bytes. For little work, taking them again costs more.
+
+    glibc keeps blocks of under 32 MiB, as most layers are, among those still in use.
+    """
     if needed >= _LARGE and sys.platform == "linux":
         trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # musl has none, and needs none
         if trim is not None:

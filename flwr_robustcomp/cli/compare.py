@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
+from flwr_robustcomp._internal.heap import freeze_imports
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.assignments import assignments
 from flwr_robustcomp.cli.console import (
@@ -81,6 +82,7 @@ def compare_command(
         return
     names = {cell.scenario.key: f"{name}/{cell.name}" for name, members in cells.items() for cell in members}
     reuse = Reuse()
+    freeze_imports()
     try:
         with quiet_flower(), interruptible(out), tensorboard(board, names) as write, Bar("comparing", total) as bar:
             note_start(out, sys.argv[1:], loaded)

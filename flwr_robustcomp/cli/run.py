@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, get_args
 import typer
 from rich.table import Table
 
+from flwr_robustcomp._internal.heap import freeze_imports
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.assignments import assignments
 from flwr_robustcomp.cli.console import (
@@ -116,6 +117,7 @@ def run(
     stays_current = index.is_current(config.key)  # so the folder stays as it is until this run has finished
     if not stays_current:
         enter()
+    freeze_imports()
     files = RunFiles(config)
     probe = Probe()
     earlier_inputs = files.present(index.lines[config.key].inputs or ()) if resumes else {}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import importlib.util
 import math
 import sys
@@ -17,6 +16,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from flwr_robustcomp._internal.files import replace_file
+from flwr_robustcomp._internal.heap import freeze_imports
 from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.console import Bar, at_least, cores, interruptible, say
@@ -87,8 +87,7 @@ def trial_command(
     app["node_config"] = [parse_run_config([text], "node-config") for text in node_config or ()]
     say(f"Running the first round of {folder.name} as it is ...")
     trial = plan(app, nodes, seeds, search=search, root_partition=root_partition)
-    gc.collect()
-    gc.freeze()  # the app's libraries are loaded now, and each run's collection would go through them again
+    freeze_imports()
     trial = replace(trial, suite=with_recorded_app(trial.suite, out))
     first = first_stage(trial, is_thorough=every_recipe)
     failure = None

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from flwr_robustcomp._internal.heap import freeze_imports
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.apps.confinement import OutsideWriteError
 from flwr_robustcomp.simulations.apps.folder import archive, remove_workspaces_of, workspace
@@ -188,6 +189,7 @@ def _run(sweep: _Sweep, key: str, config: dict[str, Any]) -> _Result:
     need not import this package.
     """
     torch.set_num_threads(1)
+    freeze_imports()
     _join(sweep.name)
     rounds, told, told_at = _Rounds(key, uuid.uuid4().hex, []), 0, time.monotonic()
 
