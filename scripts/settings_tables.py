@@ -17,12 +17,13 @@ from typing import Any, Literal, get_args, get_origin
 from pydantic import BaseModel
 
 from flwr_robustcomp import clients, compressors, filters, stages, strategies
+from flwr_robustcomp.clients.attacks import ATTACK_MODS
 from flwr_robustcomp.component import Component, parameters_of
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Choice, Compressor
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.simulations import Scenario, attacks, problems
-from flwr_robustcomp.simulations.attacks import ATTACKS
+from flwr_robustcomp.simulations.attacks import COLLUSIONS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario.attack_names import ATTACK_ALIASES
 from flwr_robustcomp.simulations.scenario.suite import Suite
@@ -80,10 +81,10 @@ def _linked(name: str, factory: Callable[..., Any]) -> str:
     return f"[`{name}`](../../{source}#{factory.__name__})"
 
 
-def _members(registry: Mapping[str, Callable[..., Any]], settable_of: Callable[[str], Any] = lambda name: None) -> Rows:
+def _members(registry: Mapping[str, Callable[..., Any]]) -> Rows:
     """Yield the parameters of all members of a registry, each with its name before the first."""
     for name, factory in registry.items():
-        for i, row in enumerate([*_parameters(factory, settable_of(name))] or [("", "", "no parameters")]):
+        for i, row in enumerate([*_parameters(factory)] or [("", "", "no parameters")]):
             yield ("" if i else _linked(name, factory), *row)
 
 
@@ -94,10 +95,15 @@ def _fields(model: type[BaseModel]) -> Rows:
         yield f"`{name}`", default, meanings[name]
 
 
-def _index(registry: Mapping[str, Callable[..., Any]], *hidden: str) -> Rows:
+def _index(
+    registry: Mapping[str, Callable[..., Any]],
+    *hidden: str,
+    settable_of: Callable[[str], Iterable[inspect.Parameter]] | None = None,
+) -> Rows:
     """Yield each member of a registry with its docstring's first line, and its parameters but the ``hidden`` ones."""
     for name, factory in sorted(registry.items()):
-        parameters = [item for item in parameters_of(factory) if item.name not in hidden]
+        candidates = parameters_of(factory) if settable_of is None else settable_of(name)
+        parameters = [item for item in candidates if item.name not in hidden]
         defaults = [f"`{item.name}` = {_toml(_default(factory, item))}" for item in parameters]
         yield _linked(name, factory), _cell(inspect.getdoc(factory).partition("\n")[0]), ", ".join(defaults)
 
@@ -148,18 +154,19 @@ _PUBLIC_STAGES = {name: cls for name, cls in STAGES.items() if cls.__name__ in s
 TABLES: dict[str, tuple[tuple[str, ...], Callable[[], Rows]]] = {
     "keys": (("key", "default", "meaning"), partial(_fields, Settings)),
     "default-strategy": (_PARAMETER, partial(_parameters, RobustCompressed, settable("robust-compressed"), filters=DEFENCE)),
-    "strategies": (_NAME, partial(_members, _OTHERS, _added)),
+    "strategies": (_INDEX, partial(_index, _OTHERS, settable_of=_added)),
     "flower-strategies": (("name", "parameter", "default", "allowed"), _flower_strategies),
-    "compressors": (_NAME, partial(_members, COMPRESSORS)),
-    "choices": (_NAME, partial(_members, CHOICES)),
+    "compressors": (_INDEX, partial(_index, COMPRESSORS)),
+    "choices": (_INDEX, partial(_index, CHOICES)),
     "downlinks": (_NAME, partial(_members, DOWNLINKS)),
-    "steps": (_NAME, partial(_members, STEPS)),
+    "steps": (_INDEX, partial(_index, STEPS)),
     "stages": (_INDEX, partial(_index, _PUBLIC_STAGES, "trim", "root", "limits", "idle_share")),
     "filters": (_INDEX, partial(_index, FILTERS, "trim")),
     "scenario": (_FIELD, partial(_fields, Scenario)),
     "suite": (_FIELD, partial(_fields, Suite)),
     "problems": (_INDEX, partial(_index, PROBLEMS, "nodes", "seed")),
-    "attacks": (_INDEX, partial(_index, ATTACKS, "partitions", "schedule", "seed", "reply", "uncompressed", "key")),
+    "attacks": (_INDEX, partial(_index, ATTACK_MODS, "partitions", "schedule", "seed", "reply", "uncompressed", "key")),
+    "collusions": (_INDEX, partial(_index, COLLUSIONS)),
     "rule-names": (("in the field", "here"), partial(_aliases, ALIASES)),
     "attack-names": (("in the field", "here"), partial(_aliases, ATTACK_ALIASES)),
     "policy": (_PARAMETER, partial(_parameters, Policy)),

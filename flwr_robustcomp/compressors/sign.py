@@ -138,7 +138,7 @@ def _sign_rows(payloads: Sequence[Payload], scales: npt.NDArray[np.float64]) -> 
 
 @dataclass(frozen=True)
 class Sign(_ScaledSigns):
-    """Send only the sign of each coordinate: Q(x) = sign(x), with sign(0) = +1.
+    """Send only the sign of each coordinate: Q(x) = sign(x).
 
     Parameters
     ----------

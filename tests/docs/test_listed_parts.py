@@ -18,7 +18,7 @@ from tests.docs.blocks import ROOT
 LISTED = {
     "docs/reference/codec.md": COMPRESSORS,
     "docs/reference/strategies.md": [*FILTERS, *RULES, *OURS],
-    "docs/reference/simulation.md": [*ATTACKS, *PROBLEMS],
+    "docs/reference/scenarios.md": [*ATTACKS, *PROBLEMS],
     "docs/reference/command-line.md": typer.main.get_command(app).list_commands(None),
     "docs/guide/troubleshooting.md": Reason,
     "docs/contributing/architecture.md": Reason,

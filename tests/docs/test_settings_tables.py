@@ -8,8 +8,9 @@ from typing import Literal, get_args, get_origin
 import pytest
 
 from flwr_robustcomp import ConfigurationError, Settings
-from flwr_robustcomp.strategies.registry import STRATEGIES
-from scripts.settings_tables import PAGES, TABLES, written
+from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
+from flwr_robustcomp.strategies.registry import OURS, STEPS, STRATEGIES
+from scripts.settings_tables import PAGES, TABLES, descriptions, written
 from tests.docs.parameters import PARAMETERS
 
 MANUAL, REFERENCE, SCENARIOS = (page.read_text("utf-8") for page in PAGES)
@@ -17,6 +18,22 @@ MANUAL, REFERENCE, SCENARIOS = (page.read_text("utf-8") for page in PAGES)
 
 _INHERITS = {"byz-ef21": ["robust-compressed"], "node-momentum": ["robust-compressed"]}
 _INHERITS["fed-nl"] = ["robust-compressed", "byz-ef21"]
+
+_LINKED = {"compressors": COMPRESSORS, "choices": CHOICES, "steps": STEPS, "strategies": OURS}
+"""The tables that list only defaults, and link to the classes for the meanings."""
+
+
+def linked_rows(cls: type, listed: str) -> dict[str, list[str]]:
+    """Return the default of each ``listed`` parameter, and what its class's docstring says of it."""
+    defaults = dict(re.findall(r"`(\w+)` = (`[^`]*`|\*none\*|required)", listed))
+    meanings = descriptions(cls)
+    return {name: [default, f"{meanings[name]} {declared_type(cls, name)}"] for name, default in defaults.items()}
+
+
+def declared_type(cls: type, parameter: str) -> str:
+    """Return what follows a parameter's name in the docstrings of a class and its bases, such as its choices."""
+    docstrings = "\n".join(base.__doc__ or "" for base in cls.__mro__)
+    return " ".join(re.findall(rf"^ *{parameter} : (.*)", docstrings, re.MULTILINE))
 
 
 def rows_of(markdown: str) -> dict[str, dict[str, list[str]]]:
@@ -26,6 +43,10 @@ def rows_of(markdown: str) -> dict[str, dict[str, list[str]]]:
         name = "robust-compressed" if table == "default-strategy" else table
         for line in text.splitlines()[2:] if table != "rule-names" else ():
             *first, parameter, default, meaning = (cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1])
+            if table in _LINKED:
+                name = parameter.split("`")[1]
+                components[name] = linked_rows(_LINKED[table][name], meaning)
+                continue
             name = first[0].split("`")[1] if any(first) else name
             components.setdefault(name, {})[parameter.strip("`")] = [default, meaning]
     return components

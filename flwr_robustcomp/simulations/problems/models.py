@@ -74,7 +74,8 @@ class ModelSpec:
     name : str
         A key of `MODELS`, or ``"package.module:attribute"``: a module class, or a function that returns a module, without
         arguments. It gets images, (n, channels, height, width), float32 in [0, 1], and returns logits, (n, classes). Table
-        rows arrive as (n, 1, 1, features). The function should set no seed.
+        rows arrive as (n, 1, 1, features). The function should set no seed. The logits may also come first in a tuple, or
+        under the name ``logits``. Frozen parameters count in the traffic, but never change.
     hidden : int
         For "mlp": the width of the hidden layer.
     width : int

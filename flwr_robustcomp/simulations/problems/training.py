@@ -143,6 +143,9 @@ def local_weights(
 class SecondOrderStep:
     """Settings of one full-batch second-order step on a node, computed with Hessian-vector products of its loss.
 
+    That rules out activation checkpointing. Use "cubic" for networks, and a scenario's ``step = "damped-newton"`` if a logistic
+    model diverges.
+
     Attributes
     ----------
     order : {"newton", "cubic"}

@@ -26,7 +26,8 @@ _CHUNK = 2**20
 def check_files(source: Path, files: Sequence[Path]) -> None:
     """Raise `ConfigurationError` as soon as the ``files`` of ``source``, a folder or one file, unpack past the limit.
 
-    A format is known by a file's first bytes, and may lie inside another, such as Parquet in a zip archive.
+    A format is known by a file's first bytes, and may lie inside another, such as Parquet in a zip archive. 7z, RAR, HDF5,
+    Lance and the members of a tar file are not measured.
     """
     packed, unpacked = sum(file.stat().st_size for file in files), 0
     for file in files:

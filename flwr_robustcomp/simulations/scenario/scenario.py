@@ -67,58 +67,55 @@ class Scenario(BaseModel):
     Attributes
     ----------
     problem : Component
-        The learning task, one of `PROBLEMS`.
+        The learning task.
     app : FlowerApp, optional
         A Flower app to run instead of the problem, in a suite. The strategy ``"app"`` runs it without the plugin.
     nodes : int
         The number of nodes.
     byzantine : int
-        The number of Byzantine nodes, 0 by default. They are the first of ``attack.partitions``, or else chosen by the seed.
+        The number of Byzantine nodes. They are the first of ``attack.partitions``, or else chosen by the seed.
     expected_attackers : int
-        The number of Byzantine nodes that the rule is told of; 0, the default, for the true one.
+        The number of Byzantine nodes that the rule is told of; 0 for the true one.
     attack : Component
-        One of `ATTACKS`, with ``start``, ``stop`` and ``fraction`` of its `Schedule`. With ``claimed_examples``,
-        the attackers report that number of examples.
+        The Byzantine nodes' attack (docs/reference/scenarios.md#attacks).
     adversary : {"restricted", "arbitrary"}
         Whether attacks change the update before it is compressed ("restricted", the default and the paper's section 4), or
         the packed reply ("arbitrary", its section 5).
     compressor : Component
-        One of `COMPRESSORS`; by default "l1-sign", "sign" with ``majority-vote``, and "arraywise" with the default defence.
+        By default "l1-sign", "sign" with ``majority-vote``, and "arraywise" with the default defence.
     error_feedback : bool or "auto"
-        Whether clients add the compression error to their next update. "auto", an app's default, enables it where it helps; a
-        server that samples few nodes may choose the unbiased scale instead.
+        Whether clients add the compression error to their next update. "auto", an app's default, enables it where it helps.
     client_momentum : float
-        The clients' momentum coefficient beta, in [0, 1); 0, the default, for none.
+        The clients' momentum coefficient beta, in [0, 1); 0 for none.
     double_momentum : bool
-        Whether clients send a momentum of that momentum, as Byz-DM21 does; off by default.
+        Whether clients send a momentum of that momentum, as Byz-DM21 does.
     page_probability : float
-        The probability p of the mod `PAGE` on every node, in (0, 1]; 0, the default, disables the mod.
+        The probability p of the mod `PAGE` on every node, in (0, 1]; 0 disables the mod.
     privacy : Component
         "none" by default, or "local" for the mod `LocalPrivacy` on every node, with ``epsilon``, ``clipping_norm`` and
         ``delta``. Unless ``replies`` says otherwise, the budget is for all rounds of the run.
     root_samples : int
-        The number of clean training examples on the server, for its root; 0, the default, for none.
+        The number of clean training examples on the server, for its root; 0 for none.
     root_epochs : int
-        The server's epochs on these examples, as a multiple of a node's local epochs; 1 by default.
+        The server's epochs on these examples, as a multiple of a node's local epochs.
     granularity : {"model", "array"}
-        Whole-model compression, the default, or per-array compression.
+        Compress the whole "model" as one payload, or each "array" separately.
     downlink : Component
-        The encoding of the model that is sent to the nodes, one of `DOWNLINKS`.
+        How the model is sent to the nodes.
     sampled : int
-        The number of nodes sampled in each round; 0, the default, for all. On the simulation engines the seed fixes the
-        samples. Under `flwr run` they vary between runs, because node ids do.
+        The number of nodes sampled in each round; 0 for all. The seed fixes the samples, except under `flwr run`.
     strategy : Component
-        One of `SCENARIO_STRATEGIES`, or a published rule. ``trim`` tells any rule how many of a round's replies may attack, and
+        A strategy, or a published rule. ``trim`` tells any rule how many of a round's replies may attack, and
         may be written ``"byzantine+2"``. It is ``"byzantine"`` by default, but a fifth for the default defence and in an app.
         With sampling, ``"byzantine"`` is the expected count, rounded up. ``roster = true`` declares the nodes' true sizes and
         site names, and ``trusted`` lists the partitions that this roster trusts. With an app, ``root_partition`` names an
         honest partition on which the server trains too, as its root.
     step : Component
-        The server optimiser, one of `STEPS`. A strategy with its own ``step_size`` allows only "plain", the default.
+        The server optimiser. A strategy with its own ``step_size`` allows only "plain".
     policy, arrivals : dict
-        The tables of these names in an app's `Settings`.
+        As in an app's `Settings`.
     asynchronous : bool
-        Whether rounds go at the pace of the faster nodes (`Arrivals`); off by default.
+        Whether rounds go at the pace of the faster nodes (`Arrivals`).
     node_seconds : float or list of float
         A node's training time on a virtual clock. A list is indexed by partition, and its last entry covers the rest.
     node_mbit : float or list of float
@@ -126,7 +123,7 @@ class Scenario(BaseModel):
     rounds : int
         The number of rounds.
     seed : int
-        Seeds all randomness; 0 by default.
+        Seeds all randomness.
 
     Notes
     -----

@@ -126,7 +126,7 @@ def flowers_loop() -> Callable[..., Any] | None:
 
     That loop pushes all messages. It then pulls until each id that the push returned has a reply, and sleeps a second between
     pulls. It also answers for offline nodes, which the SuperLink no longer does. It tells the Grid neither who is calling, nor
-    its timeout.
+    its timeout. If Flower renames the function, its loop is treated like an app's own, without a warning.
     """
     loop: Callable[..., Any] | None = internal("flwr.serverapp.strategy.strategy_utils:send_and_receive")
     return loop
