@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import bisect
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -106,6 +108,7 @@ LENGTH_SCREEN = 5.0
 """Attacks assume that the server's ``length`` filter drops updates longer than this multiple of the median norm."""
 
 _DOUBLINGS = 24
+_NEAR = 8
 _BISECTIONS = 5
 """Bisection steps in the search for the strongest undetected attack; five find its scale within a factor of 2^(1/32)."""
 
@@ -204,17 +207,26 @@ def largest_scale(passes: Callable[[float], bool], start: float | None, most: fl
         else:
             return low
     else:
-        for _ in range(_DOUBLINGS):
-            low = high / 2
-            if passes(low):
-                break
-            high = low
-        else:
+        halvings = _fewest_halvings(lambda count: passes(high / 2**count))
+        if halvings is None:
             return 0.0
+        low = high / 2**halvings
+        high = 2 * low
     for _ in range(_BISECTIONS):
         middle = (low * high) ** 0.5
         low, high = (middle, high) if passes(middle) else (low, middle)
     return low
+
+
+def _fewest_halvings(passes: Callable[[int], bool]) -> int | None:
+    """Return the least count that passes, or None, as is common among many nodes.
+
+    Near the start a single count may pass, so each is tried. Further down the updates are nearly honest, and hardly differ.
+    """
+    for failed, count in itertools.pairwise((*range(_NEAR + 1), _DOUBLINGS)):
+        if passes(count):
+            return bisect.bisect_left(range(count), True, lo=failed + 1, key=passes)
+    return None
 
 
 def gram_of(own: Matrix, honest: Tensor, crafted: Tensor) -> Matrix:

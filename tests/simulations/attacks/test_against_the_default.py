@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -61,7 +62,14 @@ def test_the_largest_scale_is_found_within_a_factor_and_never_exceeded(bound: fl
         found = largest_scale(lambda scale: scale <= bound, start)
         assert bound / 2 ** (1 / 32) <= found <= bound
     assert largest_scale(lambda scale: scale <= bound, None, most=0.2) == pytest.approx(min(bound, 0.2), rel=0.03)
-    assert largest_scale(lambda scale: False, None) == 0.0
+
+
+def test_a_hopeless_search_ends_early_but_a_narrow_window_is_found() -> None:
+    hopeless = Mock(return_value=False)
+    assert largest_scale(hopeless, None) == 0.0
+    assert hopeless.call_count <= 10
+    for top in (0.3, 0.13, 0.04, 0.005):
+        assert largest_scale(lambda scale, top=top: top / 2 < scale <= top, None) == pytest.approx(top, rel=0.03)
 
 
 @seeds
