@@ -37,6 +37,13 @@ def logit_adjusted_loss(labels: Any, num_classes: int, prior: Any = None) -> nn.
     The module takes a batch's logits and labels, and gives their mean loss. Its attribute ``offsets`` is the added vector,
     shape (num_classes,). The class counts are not sent. Evaluate and predict with the plain logits.
 
+    In another framework, or beside label smoothing or class weights, add ``offsets`` to the logits yourself. A site that tests
+    on its own mix of classes also gains by adding them when it predicts.
+
+    The loss can cost accuracy without any attack, above all in short runs, on small nodes, and where the inputs reveal the
+    site. Where each node has only two classes, simple attacks cost more than with the plain loss. It does not address a feature
+    shift, and does not apply to regression, or to several labels for an example.
+
     Parameters
     ----------
     labels : array_like of int

@@ -100,8 +100,12 @@ class ByzFL(CompressedStrategy):
     aggregate's norm is at most ``length_screen``, by default 100, times the largest honest norm.
 
     CenteredClipping starts from the previous round's centre, as its authors specify; checkpoints store that centre. MoNNA
-    trusts one node, chosen by its position among the node ids. Some rules differ from this package's versions: ByzFL's Krum
-    sums one more distance, its geometric median starts from zero, and its CAF approximates the eigenvector.
+    trusts one node, chosen by its position among the node ids. Some rules differ from this package's versions:
+
+    - ByzFL's Krum sums one more distance than the paper's m - f - 2.
+    - Its geometric median takes 3 steps from zero, and ours 32 from the mean of the clipped updates.
+    - Its CAF approximates the eigenvector by one step of the power method. Ours is exact, and lets no update without weight set
+      a score.
 
     Only ByzFL's aggregators are imported, because the whole package pulls in torchvision. torch's global generator is seeded
     while a rule runs, and restored afterwards.

@@ -79,7 +79,10 @@ class Aggregator:
 
     It runs the stages of `RobustCompressed`, which remember earlier rounds. So make one for each run, and call it once a round.
     With whole models, also pass the ``model`` that they were trained from. To resume a run, keep its `state_dict`, or
-    pickle it.
+    pickle it. With a filter or stage of your own, ``torch.load`` then needs ``weights_only=False``.
+
+    Without ``model``, it must recognise whole models in rounds 2 to 10, cannot admit a new site to a trained model, and takes
+    no trigger out of the model.
 
     Parameters
     ----------

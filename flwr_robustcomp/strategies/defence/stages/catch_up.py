@@ -71,7 +71,10 @@ class CatchUp(Stage):
     - from the second mean in a row that opposes the last step, because the model has passed the optimum. One may do so by
       chance, and among sampled nodes two. This is the restart of O'Donoghue and Candes (2015), with that patience;
     - under a server optimiser, or if the model is not where the last step led, because the app's code takes its own steps;
-    - in a model with running statistics, which attackers could leave behind the weights.
+    - in a model with running statistics, which attackers could leave behind the weights;
+    - in asynchronous rounds, or if the nodes replace arrays, as under SCAFFOLD.
+
+    Attackers can switch the momentum off, or raise it within the bound on the step.
 
     Parameters
     ----------

@@ -89,6 +89,13 @@ class InputScreen(Stage):
     A round reads 32 consecutive rows of each watched array, from a secret offset. The stage keeps one number for each node and
     input, up to 16 MiB and 4,096 nodes. Beyond that it forgets the nodes that it has not seen for longest, the named ones last.
 
+    It watches the matrices and kernels that most nodes train, up to 65,536 columns together, and the last layer only if there
+    is no other. It infers from the shapes whether a layer's outputs come first, as in PyTorch, or last, as in Keras and Flax.
+    Layers of the second kind must be decoded whole, so at most two million of their weights are watched.
+
+    A trigger can hide in an array that is not read, in one that is read the wrong way round, such as a PyTorch embedding, in a
+    faint pattern, or at more than t nodes. Each honest site that is dropped can use up a drop that an attacker would have had.
+
     Parameters
     ----------
     memory : float

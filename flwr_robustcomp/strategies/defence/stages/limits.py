@@ -199,6 +199,9 @@ class CoordinateLimit(Stage):
     1 for IID nodes. A coordinate that half of the nodes leave at zero is not clipped, and nor are the own arrays that
     `ArrayLimit` has admitted. The stage does nothing in a small model or under `RelaxedLimits`. Its only parameter is ``trim``.
 
+    So the rare rows of an embedding are not clipped, whereas rare columns, as in a bag-of-words model, train more slowly. A
+    small model is spared because it is often linear, and clipping single weights could ruin its fit.
+
     Examples
     --------
     >>> import numpy as np

@@ -85,6 +85,10 @@ class TriggerScreen(Stage):
     The stage looks in a secret one of every two rounds, and in each while a node is suspect. A look reads up to 32 nodes: the
     suspect ones, and a secret sample of the rest.
 
+    The layer must have a bias, at least 48 inputs and 24 outputs, and must not be the last. A layer that reads a table is not
+    watched, because a site that alone records some features would look like an attacker. A direction that a trusted node uses
+    is no trigger, so its pattern can pass at other sites too. If the strategy keeps several models, the stage only drops nodes.
+
     Parameters
     ----------
     memory : float
