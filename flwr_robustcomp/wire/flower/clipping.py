@@ -1,13 +1,15 @@
-"""The arrays that Flower's differential privacy clips and adds noise to."""
+"""What Flower's differential privacy clips and adds noise to, and by which norm."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+from collections.abc import Iterator, Mapping
+from typing import Any, Self
 
 from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS, Shaped
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["check_arrays"]
+__all__ = ["check_arrays", "holding_norm"]
 
 
 def check_arrays(model: Mapping[str, Shaped], app_dtypes: Mapping[str, str], mechanism: str, *, flower_clips: bool) -> None:
@@ -34,3 +36,29 @@ def check_arrays(model: Mapping[str, Shaped], app_dtypes: Mapping[str, str], mec
                 f"array {name!r} must be float32 or float64 with one dimension or more, for {mechanism} clips no others, "
                 f"got {dtype} of shape {tuple(array.shape)}"
             )
+
+
+@contextlib.contextmanager
+def holding_norm(wrapper: Any) -> Iterator[None]:
+    """Return a context for one aggregation, at whose end an adaptive wrapper's clipping norm changes.
+
+    The wrappers of both APIs adapt it with ``*=`` before they scale the noise by it. A round in which it shrinks would get
+    less noise than its updates need, which were clipped to the larger norm.
+    """
+    norm = wrapper.clipping_norm
+    held = wrapper.clipping_norm = _HeldNorm(norm)
+    try:
+        yield
+    finally:
+        if wrapper.clipping_norm is held:
+            wrapper.clipping_norm = norm * held.factor
+
+
+class _HeldNorm(float):
+    """A number that notes a factor for later, in place of being multiplied by it."""
+
+    factor: float = 1
+
+    def __imul__(self, factor: float) -> Self:
+        self.factor *= factor
+        return self

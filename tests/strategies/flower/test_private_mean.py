@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from flwr.app import ArrayRecord
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.common import Code, FitRes, Status, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import strategy as old
 from flwr.serverapp import strategy as new
@@ -12,7 +12,7 @@ from flwr_robustcomp import ConfigurationError, NormThreshold, configured_mod, c
 from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.flower.private_mean import calibrated
-from tests.support.apps import app
+from tests.support.apps import app, request
 from tests.support.federation import record, values
 from tests.support.private_runs import CLIP, NODES
 
@@ -89,6 +89,30 @@ def test_any_other_result_is_never_published(wrapper, inner, published):
     with pytest.raises(ConfigurationError, match="must return the plain mean"):
         run(strategy, {"w": torch.ones(500)}, evaluate_fn=lambda round_, _: rounds.append(round_))
     assert max(rounds) == published
+
+
+@pytest.mark.parametrize("side", ["Server", "Client"])
+@pytest.mark.parametrize("api", [new, old], ids=["new", "old"])
+def test_the_noise_of_an_adaptive_wrapper_fits_the_norm_that_it_clipped_to(api, side):
+    np.random.seed(0)  # noqa: NPY002 - Flower draws from it
+    adaptive = getattr(api, f"DifferentialPrivacy{side}SideAdaptiveClipping")
+    wrapper = adaptive(api.FedAvg(), 0.1, NODES, initial_clipping_norm=2.0, target_clipped_quantile=0.0, clip_norm_lr=3.0)
+    zeros, sent = np.zeros(20_000, "f4"), np.full(20_000, 1.0 if side == "Server" else 0.0, "f4")
+    with calibrated(wrapper, has_own_code=False):
+        if api is old:
+            wrapper.current_round_params = [zeros]
+            results = [
+                (None, FitRes(Status(Code.OK, ""), ndarrays_to_parameters([sent]), 1, {"norm_bit": 1})) for _ in range(NODES)
+            ]
+            (model,) = parameters_to_ndarrays(wrapper.aggregate_fit(1, results, [])[0])
+        else:
+            wrapper.current_arrays = record({"w": zeros})
+            metrics = MetricRecord({"num-examples": 1, "norm_bit": 1})
+            contents = [RecordDict({"arrays": record({"w": sent}), "metrics": metrics}) for _ in range(NODES)]
+            replies = [Message(content, reply_to=request({})) for content in contents]
+            model = wrapper.aggregate_train(1, replies)[0]["w"].numpy()
+    assert model.std() == pytest.approx(wrapper.noise_multiplier * 2.0 / NODES, rel=0.03)
+    assert type(wrapper.clipping_norm) is float and wrapper.clipping_norm == pytest.approx(2.0 * np.exp(-3), rel=0.5)
 
 
 @pytest.mark.parametrize("first", [0, 1])
