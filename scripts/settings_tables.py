@@ -108,6 +108,12 @@ def _index(
         yield _linked(name, factory), _cell(inspect.getdoc(factory).partition("\n")[0]), ", ".join(defaults)
 
 
+def _defaults(registry: Mapping[str, Callable[..., Any]], *hidden: str) -> Rows:
+    """Yield the rows of `_index` without the summaries, for a registry whose members another page describes."""
+    for name, _, defaults in _index(registry, *hidden):
+        yield name, defaults
+
+
 def _aliases(aliases: Mapping[str, Iterable[str]]) -> Rows:
     for name, others in aliases.items():
         yield ", ".join(f"`{other}`" for other in others), f"`{name}`"
@@ -146,6 +152,7 @@ def _added(name: str) -> list[inspect.Parameter]:
 _PARAMETER = ("parameter", "default", "meaning")
 _FIELD = ("field", "default", "meaning")
 _INDEX = ("name", "what it does", "parameters")
+_DEFAULTS = ("name", "parameters")
 _NAME = ("name", *_PARAMETER)
 
 _OTHERS = {name: cls for name, cls in OURS.items() if cls is not RobustCompressed}
@@ -156,12 +163,12 @@ TABLES: dict[str, tuple[tuple[str, ...], Callable[[], Rows]]] = {
     "default-strategy": (_PARAMETER, partial(_parameters, RobustCompressed, settable("robust-compressed"), filters=DEFENCE)),
     "strategies": (_INDEX, partial(_index, _OTHERS, settable_of=_added)),
     "flower-strategies": (("name", "parameter", "default", "allowed"), _flower_strategies),
-    "compressors": (_INDEX, partial(_index, COMPRESSORS)),
+    "compressors": (_DEFAULTS, partial(_defaults, COMPRESSORS)),
     "choices": (_INDEX, partial(_index, CHOICES)),
     "downlinks": (_NAME, partial(_members, DOWNLINKS)),
     "steps": (_INDEX, partial(_index, STEPS)),
     "stages": (_INDEX, partial(_index, _PUBLIC_STAGES, "trim", "root", "limits", "idle_share")),
-    "filters": (_INDEX, partial(_index, FILTERS, "trim")),
+    "filters": (_DEFAULTS, partial(_defaults, FILTERS, "trim")),
     "scenario": (_FIELD, partial(_fields, Scenario)),
     "suite": (_FIELD, partial(_fields, Suite)),
     "problems": (_INDEX, partial(_index, PROBLEMS, "nodes", "seed")),

@@ -26,12 +26,13 @@ _SHIM = "https://unpkg.com/iframe-worker/shim"
 _SEARCH = '<div class="md-search" data-md-component="search" role="dialog"'
 """The theme gives this dialog no name, and a screen reader would announce none."""
 
+_BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 _OUTSIDE_DOCS = {
     "README.md": "index.md",
     "CHANGELOG.md": "changelog.md",
     "CONTRIBUTING.md": "contributing/index.md",
     "benchmarks/README.md": "benchmarks/index.md",
-    **{f"benchmarks/{name}.md": f"benchmarks/{name}.md" for name in ("bits", "accuracy", "speed", "controls")},
+    **{f"benchmarks/{page.name}": f"benchmarks/{page.name}" for page in _BENCHMARKS.glob("*.md") if page.name != "README.md"},
 }
 """The site's page for each of these files."""
 

@@ -41,12 +41,13 @@ def rows_of(markdown: str) -> dict[str, dict[str, list[str]]]:
     components: dict[str, dict[str, list[str]]] = {}
     for table, text in re.findall(r"<!-- settings: (\S+) -->\n(.*?)<!-- /settings -->", markdown, re.DOTALL):
         name = "robust-compressed" if table == "default-strategy" else table
-        for line in text.splitlines()[2:] if table != "rule-names" else ():
-            *first, parameter, default, meaning = (cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1])
+        for line in text.splitlines()[2:] if table not in ("rule-names", "filters") else ():
+            cells = [cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]]
             if table in _LINKED:
-                name = parameter.split("`")[1]
-                components[name] = linked_rows(_LINKED[table][name], meaning)
+                name = cells[0].split("`")[1]
+                components[name] = linked_rows(_LINKED[table][name], cells[-1])
                 continue
+            *first, parameter, default, meaning = cells
             name = first[0].split("`")[1] if any(first) else name
             components.setdefault(name, {})[parameter.strip("`")] = [default, meaning]
     return components
