@@ -95,7 +95,6 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
         require(downlink in ("auto", "dense"), f"{TABLE}.downlink", downlink, "auto or dense with Flower's old API")
         initial = settings.downlink.params.get("initial_arrays")
         require(not initial, f"{TABLE}.downlink.initial_arrays", initial, "false with Flower's old API")
-        require(not settings.make_arrivals().asynchronous, f"{TABLE}.arrivals.asynchronous", True, "false with the old API")
     new_api_only = isinstance(stock, OldApiStrategy) and bool(options.keys() & {*KEYS, *_METRICS})
     if _is_plain(stock, (*_MEANS, *RULES)) and (new_api_only or settings.strategy.name not in OURS):
         strategy: Any = _build_replacement(stock, settings, options)

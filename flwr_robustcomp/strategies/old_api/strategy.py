@@ -23,6 +23,7 @@ from flwr_robustcomp.strategies.old_api.replies import (
     trained,
 )
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
+from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.downlink.records import HEADER
 from flwr_robustcomp.wire.flower import (
@@ -135,8 +136,10 @@ class OldStrategy(OldApiStrategy):
         Raises
         ------
         ConfigurationError
-            If there is no first model, or ``policy.keep_best`` is set and the server does not tell its last round.
+            If there is no first model, ``policy.keep_best`` is set and the server does not tell its last round, or
+            `Arrivals` say when a round ends.
         """
+        _check_arrivals(self._packed.arrivals)
         metric = self._packed.history.policy.keep_best
         allowed = "empty unless Flower's Server.fit runs the rounds of the old API, as it does with server_fn"
         require(not metric or old_servers_rounds() is not None, "policy.keep_best", metric, allowed)
@@ -322,3 +325,11 @@ class _OldGrid(AvailableClients):
         call.failures = [failure for failure in call.failures if failure not in replaced] + failures
         call.results += results
         return self._adapter._replies(self._kind, {sent.metadata.dst_node_id: sent for sent in messages}, results, failures)
+
+
+def _check_arrivals(arrivals: Arrivals) -> None:
+    """Refuse what would have no effect. The old API's server collects the replies itself, and waits for all."""
+    for name in ("deadline", "surplus", "late", "asynchronous", "straggler_factor"):
+        value = getattr(arrivals, name)
+        allowed = "left out with the old API, where ServerConfig(round_timeout=...) ends a round"
+        require(value in (None, getattr(Arrivals, name)), f"arrivals.{name}", value, allowed)

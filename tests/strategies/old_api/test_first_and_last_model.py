@@ -76,3 +76,13 @@ def test_keep_best_is_refused_where_the_last_round_is_unknown():
     strategy = configured_strategy(FedAvg(**options()), {"robustcomp.policy.keep-best": "loss"})
     with pytest.raises(ConfigurationError, match="keep_best"):
         strategy.initialize_parameters(manager(4))
+
+
+@pytest.mark.parametrize("strategy", ["robust-compressed", "fed-median"])
+@pytest.mark.parametrize(
+    ("name", "value"), [("deadline", 0.2), ("surplus", 1), ("late", "next"), ("asynchronous", True), ("straggler_factor", 3)]
+)
+def test_a_run_does_not_begin_with_arrivals_that_its_server_would_ignore(strategy, name, value):
+    config = {"robustcomp.strategy": strategy, f"robustcomp.arrivals.{name}": value}
+    with pytest.raises(ConfigurationError, match=f"arrivals.{name} must be"):
+        configured_strategy(FedAvg(initial_parameters=parameters([np.zeros(3)])), config).initialize_parameters(None)

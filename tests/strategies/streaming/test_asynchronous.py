@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 import torch
 from flwr.app import ConfigRecord, Message, RecordDict
-from flwr.server.strategy import FedAvg as OldFedAvg
 from flwr.serverapp.strategy import (
     FedAdam,
     FedAvg,
@@ -347,8 +346,6 @@ def test_what_waits_for_all_nodes_is_refused():
             mean().configure_train(1, to_arrays(MODEL), ConfigRecord(), grid)
         with pytest.raises(ConfigurationError, match="must be false under a wrapper for differential"):
             mean().start(grid, to_arrays(MODEL), train_config=ConfigRecord({"clipping_norm": 1.0}))
-    with pytest.raises(ConfigurationError, match="must be false with the old API"):
-        configured_strategy(OldFedAvg(), CONFIG)
 
 
 # -- traffic ----------------------------------------------------------------------------------------------------------------
