@@ -6,17 +6,20 @@ import os
 import re
 import shlex
 import sys
+from collections.abc import Mapping
 
 __all__ = ["shell_command"]
 
 _PLAIN = re.compile(r"[\w+=:./\\-]+")
 
 
-def shell_command(*words: str | os.PathLike[str]) -> str:
-    """Join a program and its arguments, and quote those that need it."""
+def shell_command(*words: str | os.PathLike[str], variables: Mapping[str, str] | None = None) -> str:
+    """Join a program and its arguments, and quote those that need it. The values of the ``variables`` must need no quotes."""
+    settings = [f"{name}={value}" for name, value in (variables or {}).items()]
     if sys.platform == "win32":
-        return " ".join(_quote_for_cmd(os.fspath(word)) for word in words)
-    return shlex.join(os.fspath(word) for word in words)
+        command = " ".join(_quote_for_cmd(os.fspath(word)) for word in words)
+        return " && ".join([*(f'set "{setting}"' for setting in settings), command])
+    return shlex.join([*settings, *map(os.fspath, words)])
 
 
 def _quote_for_cmd(word: str) -> str:

@@ -13,6 +13,7 @@ import typer
 
 from flwr_robustcomp.cli.console import QUIET, say, speak
 from flwr_robustcomp.cli.examples import shipped
+from flwr_robustcomp.cli.flower_run import flower_run
 from flwr_robustcomp.cli.origin import requirement
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.wire.flower import flower_version
@@ -22,7 +23,7 @@ __all__ = ["FRAMEWORKS", "new_command"]
 FRAMEWORKS = {"pytorch": "examples/quickstart-robust", "numpy": "examples/apps/numpy/robust"}
 """The example app that `robustcomp new` copies as its template, by ML framework."""
 
-_RUN = "flwr run {folder} --stream --federation-config num-supernodes=5"
+_NODES = 5
 
 _README = """# {name}
 
@@ -36,7 +37,9 @@ clients may be Byzantine.
 Change the model, the data and the training loop in `{package}/task.py`. The lines of `pyproject.toml` that begin with
 `robustcomp` set the compressor and the defence.
 
-Flower installs the dependencies in `pyproject.toml` before a run, so the first one downloads PyTorch.
+The first variable makes Flower use the packages that you have installed, so install those in `pyproject.toml`. The second
+keeps Flower's Ray from accepting connections from the network. A local SuperLink that is already running sees neither.
+
 `flwr-robustcomp` is on no package index, and needs a direct reference: `flwr-robustcomp @ URL`. Before the app goes to
 other machines, give a wheel or a git URL that they can reach.
 """
@@ -64,7 +67,7 @@ def new_command(
         raise ConfigurationError(f"name must be that of a new, writable folder, got {name!r}: {error.strerror}") from error
     if requirement() is None:
         say(f'warning: the source of this installation is unknown; fill in "flwr-robustcomp @ URL" in {name}/pyproject.toml')
-    say(f"{name}/ is a Flower app. Run it, or change {name}/{package}/task.py first:", "", f"  {_RUN.format(folder=name)}")
+    say(f"{name}/ is a Flower app. Run it, or change {name}/{package}/task.py first:", "", f"  {flower_run(name, _NODES)}")
 
 
 def _write(folder: Path, package: str, framework: str, publisher: str) -> None:
@@ -86,7 +89,7 @@ def _write(folder: Path, package: str, framework: str, publisher: str) -> None:
     project = project.replace("[tool.hatch.", "[tool.hatch.metadata]\nallow-direct-references = true\n\n[tool.hatch.", 1)
     (folder / "pyproject.toml").write_text(project, encoding="utf-8")
     (folder / "README.md").write_text(
-        _README.format(name=folder.name, package=package, run=_RUN.format(folder=".")), encoding="utf-8"
+        _README.format(name=folder.name, package=package, run=flower_run(".", _NODES)), encoding="utf-8"
     )
     (folder / "LICENSE").write_bytes(shipped("LICENSE").read_bytes())
 

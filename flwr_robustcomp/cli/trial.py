@@ -20,6 +20,7 @@ from flwr_robustcomp._internal.heap import freeze_imports
 from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.console import Bar, at_least, cores, interruptible, say
+from flwr_robustcomp.cli.flower_run import flower_run
 from flwr_robustcomp.cli.origin import requirement
 from flwr_robustcomp.errors import ConfigurationError, require
 
@@ -114,8 +115,8 @@ def trial_command(
             apply = ["patch", "-p1", "-d", str(path), "-i", diff]
             if sys.platform == "win32":  # which has no patch
                 apply = ["git", "-C", str(path), "apply", diff]
-            run = ["flwr", "run", str(path), "--stream", "--federation-config", f"num-supernodes={nodes}", *overrides]
-            say("", f"Apply:  {shell_command(*apply)}", *([] if node_config else [f"Run:    {shell_command(*run)}"]))
+            run = flower_run(path, nodes, *overrides)
+            say("", f"Apply:  {shell_command(*apply)}", *([] if node_config else [f"Run:    {run}"]))
     say(*reuse.summary(out), f"Report: {report(out)[0]}")
     if failure:
         raise failure
