@@ -19,7 +19,7 @@ def shell_command(*words: str | os.PathLike[str], variables: Mapping[str, str] |
     if sys.platform == "win32":
         command = " ".join(_quote_for_cmd(os.fspath(word)) for word in words)
         return " && ".join([*(f'set "{setting}"' for setting in settings), command])
-    return shlex.join([*settings, *map(os.fspath, words)])
+    return shlex.join([*settings, *(os.fspath(word) for word in words)])
 
 
 def _quote_for_cmd(word: str) -> str:
