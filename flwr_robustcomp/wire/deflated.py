@@ -6,10 +6,10 @@ The data is one zlib stream, which holds the first byte of every entry, then the
 from __future__ import annotations
 
 import math
-import zlib
 
 import numpy as np
 from flwr.app import Array
+from zlib_ng import zlib_ng
 
 from flwr_robustcomp.compressors.coding.inflate import inflate
 from flwr_robustcomp.compressors.packing.layout import INTEGERS
@@ -32,10 +32,10 @@ def write(array: Array) -> Array:
         entries = npy.read(array, tuple(array.shape), array.dtype).entries
     except WireError:
         return array
-    coder = zlib.compressobj(memLevel=9, strategy=zlib.Z_RLE)
+    coder = zlib_ng.compressobj(memLevel=9, strategy=zlib_ng.Z_RLE)
     parts = []
     for plane in entries.reshape(-1, 1).view(np.uint8).T:  # each gets its own codes
-        parts += [coder.compress(plane.tobytes()), coder.flush(zlib.Z_BLOCK)]
+        parts += [coder.compress(plane.tobytes()), coder.flush(zlib_ng.Z_BLOCK)]
     data = b"".join([*parts, coder.flush()])
     return Array(array.dtype, entries.shape, STYPE, data) if len(data) < entries.nbytes else array
 

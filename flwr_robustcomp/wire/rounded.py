@@ -7,11 +7,11 @@ the first byte of every entry, then the second, and so on.
 from __future__ import annotations
 
 import math
-import zlib
 from enum import IntEnum
 
 import numpy as np
 from flwr.app import Array
+from zlib_ng import zlib_ng
 
 from flwr_robustcomp.compressors.coding.inflate import inflate
 from flwr_robustcomp.compressors.coding.values import Values, bands, narrowed, numpy_dtype
@@ -76,9 +76,9 @@ def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
             planes = [bits, bits >> 8, bits >> 16 & 1]
         else:
             planes = [*_split(nearest(values))]
-        coder = zlib.compressobj(memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
+        coder = zlib_ng.compressobj(memLevel=9, strategy=zlib_ng.Z_HUFFMAN_ONLY)
         for plane in planes:  # each gets its own codes
-            parts += [coder.compress(np.ascontiguousarray(plane, np.uint8).data), coder.flush(zlib.Z_BLOCK)]
+            parts += [coder.compress(np.ascontiguousarray(plane, np.uint8).data), coder.flush(zlib_ng.Z_BLOCK)]
         parts.append(coder.flush())
     return Array(dtype, values.shape, STYPE, b"".join(parts))
 
