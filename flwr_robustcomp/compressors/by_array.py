@@ -7,7 +7,6 @@ For norms and sums, only payloads not in the `Arraywise` format are decoded, one
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -204,16 +203,18 @@ class PackedArrays:
         windows = self.windows(factors, dtype)
         edges = blocks_of(folding.folded_shapes).edges.tolist()
 
-        def sum_of(array: int, ranges: Floats | None = None) -> tuple[Floats, Doubles]:
-            total = np.zeros(edges[array + 1] - edges[array], dtype)
+        def zeros(array: int) -> Floats:
+            return np.zeros(edges[array + 1] - edges[array], dtype)
+
+        def sum_into(array: int, total: Floats, ranges: Floats | None = None) -> tuple[Floats, Doubles]:
             return total, _write_array(total, edges[array], ranges, windows, weights.astype(dtype), unclipped, clipping, array)
 
         def again(array: int) -> Floats:
-            return sum_of(array)[0]
+            return sum_into(array, zeros(array))[0]
 
         arrays = range(len(self.shapes))
         steps = len(self.payloads) * edges[-1]
-        results = kernels.streamed(partial(sum_of, ranges=folded_bounds), arrays, steps, keep=copy.deepcopy)
+        results = kernels.streamed(partial(sum_into, ranges=folded_bounds), arrays, steps, room=zeros)
         sums = [ArraySum(folding, array, self._dtype, partial(again, array)) for array in arrays]
         losses = []
         for summed, (total, lost) in zip(sums, results, strict=True):
@@ -393,10 +394,11 @@ class ArraySum:
     @property
     def entries(self) -> Floats:
         """The flat entries, which must not be written to."""
+        return self._unfolded() if self._array in self._folding.arrays else self.folded
+
+    def _unfolded(self, room: Floats | None = None) -> Floats:
         folded = self.folded
-        if self._array not in self._folding.arrays:
-            return folded
-        entries = np.empty(self.size, folded.dtype)
+        entries = room if room is not None and room.dtype == folded.dtype else np.empty(self.size, folded.dtype)
         self._folding.write_unfolded_array(entries, folded, self._array)
         return entries
 
@@ -411,10 +413,13 @@ class ArraySum:
         sources, factors = self._folding.sources(self._array, places)
         return widened(self._values[sources]) * factors
 
-    def take(self) -> Floats:
-        """Return the entries as a new vector. If they are not folded and can be computed again, they are no longer held."""
+    def take(self, room: Floats | None = None) -> Floats:
+        """Return the entries as a vector to write to, which may be the ``room``.
+
+        If they are not folded and can be computed again, they are no longer held.
+        """
         if self._array in self._folding.arrays:
-            return self.entries
+            return self._unfolded(room)
         if self._compute is None:
             return self._values.astype(working_name(self._dtype))
         entries = self.entries

@@ -42,6 +42,7 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 NUMPY = "numpy"
 """The name of the backend that uses the NumPy fallbacks instead of C kernels."""
@@ -274,21 +275,21 @@ def each_array(work: Callable[[str], T], arrays: Mapping[str, Any]) -> dict[str,
     return dict(zip(names, mapped(lambda i: work(names[i]), range(len(names)), entries), strict=True))
 
 
-def streamed(work: Callable[[int], T], items: range, steps: int, keep: Callable[[T], T] = lambda result: result) -> Iterator[T]:
-    """Like `mapped`, for large results: the threads stay only a few items ahead of the reader.
+def streamed(work: Callable[[int, R], T], items: range, steps: int, room: Callable[[int], R]) -> Iterator[T]:
+    """Like `mapped`, for large results: yield each ``work(i, room(i))``. The threads stay only a few items ahead of the reader.
 
-    Each thread allocates from a heap of its own, whose freed memory no other can reuse. So for results that last, ``keep``
-    should return a copy. The reader's thread calls it on whatever another has made.
+    Each thread allocates from a heap of its own, whose freed memory no other can reuse. So ``room`` should allocate the memory
+    of a result that lasts. The reader's thread calls it.
     """
     count = _count(steps, len(items) // _ITEMS_OF_A_THREAD)
     if count < 2:
-        yield from map(work, items)
+        yield from map(work, items, map(room, items))
         return
     with ThreadPoolExecutor(count) as pool:
         begun: deque[Future[T]] = deque()
         for item in items:
-            begun.append(pool.submit(work, item))
+            begun.append(pool.submit(work, item, room(item)))
             if len(begun) > count:
-                yield keep(begun.popleft().result())
+                yield begun.popleft().result()
         while begun:
-            yield keep(begun.popleft().result())
+            yield begun.popleft().result()

@@ -41,11 +41,11 @@ if TYPE_CHECKING:
 __all__ = [
     "MAX_SIDES",
     "NUMPY",
+    "ArrayBuffer",
     "DenseModel",
     "LazyArray",
     "LazyTensors",
     "Stored",
-    "VectorBuffer",
     "each_stored",
     "float_tensors",
     "for_app",
@@ -290,25 +290,25 @@ def _app_dtypes(model: Mapping[str, Stored]) -> dict[str, str]:
     return dtypes
 
 
-class VectorBuffer:
-    """A writable float32 or float64 vector that can become a Flower Array without a copy.
+class ArrayBuffer:
+    """A writable float32 or float64 array that can become a Flower Array without a copy.
 
-    An Array needs immutable bytes. So the vector lives in a `BytesIO`, which returns its bytes uncopied if no view remains.
+    An Array needs immutable bytes. So the entries live in a `BytesIO`, which returns its bytes uncopied if no view remains.
     """
 
-    def __init__(self, size: int, dtype: str) -> None:
-        self._size, self._dtype = size, np.dtype(dtype)
-        header = _npy_header(self._dtype, (size,))
-        self._file = BytesIO(bytes(len(header) + size * self._dtype.itemsize))
+    def __init__(self, shape: tuple[int, ...], dtype: str) -> None:
+        self._shape, self._dtype = shape, np.dtype(dtype)
+        header = _npy_header(self._dtype, shape)
+        self._file = BytesIO(bytes(len(header) + math.prod(shape) * self._dtype.itemsize))
         self._start = self._file.write(header)
 
     def view(self) -> Values:
-        """Return a writable view of the vector, initially zeros."""
-        return np.frombuffer(self._file.getbuffer(), self._dtype, offset=self._start)
+        """Return a writable view of the entries, initially zeros."""
+        return np.frombuffer(self._file.getbuffer(), self._dtype, offset=self._start).reshape(self._shape)
 
     def finish(self) -> Array:
-        """Return the vector as a dense Array. Release all views first, or the bytes are copied."""
-        return array_of(dtype_name(self._dtype), (self._size,), NUMPY, self._file.getvalue())
+        """Return the entries as a dense Array. Release all views first, or the bytes are copied."""
+        return array_of(dtype_name(self._dtype), self._shape, NUMPY, self._file.getvalue())
 
 
 def same_bytes(first: Array, second: Array) -> bool:

@@ -21,10 +21,11 @@ from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.compressors import by_array
 from flwr_robustcomp.kernels import library
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.strategies.core import draft
 from flwr_robustcomp.wire.downlink import replica
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD, RESEND, array_bytes
 from flwr_robustcomp.wire.flower import private_copy
-from flwr_robustcomp.wire.npy import stored_bytes
+from flwr_robustcomp.wire.npy import stored_bytes, view_dense
 from tests.support.allocations import allocated
 from tests.support.federation import Federation, noise
 
@@ -110,6 +111,7 @@ def growth(*args, **options):
 @pytest.fixture
 def large_arrays(small_groups, monkeypatch):
     monkeypatch.setattr(by_array, "BAND", 1 << 12)
+    monkeypatch.setattr(draft, "BAND", 1 << 12)
 
 
 @DTYPES
@@ -119,6 +121,24 @@ def test_each_phase_grows_only_by_the_model_that_is_its_result(dtype, bits, larg
     assert asking < 1.5  # the next replica, and its change
     assert answering < 2.3 + READ_REPLICAS  # the model for the app, and its reply
     assert aggregating < 1.6  # the sum, which gives way to the next model
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
+@pytest.mark.parametrize("bits", [2, 0.25])
+def test_large_arrays_are_computed_in_the_bytes_of_the_next_model(dtype, bits, monkeypatch):
+    copied = Rounds(dtype, bits, layers=2).play(3).model
+    places = {}
+    put = draft.Draft.put
+
+    def note_place(self, name, tensor):
+        places[name] = tensor.data_ptr()
+        put(self, name, tensor)
+
+    monkeypatch.setattr(draft, "BAND", 1 << 12)
+    monkeypatch.setattr(draft.Draft, "put", note_place)
+    model = Rounds(dtype, bits, layers=2).play(3).model
+    assert stored_bytes(model) == stored_bytes(copied)
+    assert {name: view_dense(array).data_ptr() for name, array in model.items()} == places
 
 
 def test_a_change_that_leaves_some_rows_alone_makes_no_copy_but_the_next_replica(large_arrays):

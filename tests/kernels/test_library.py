@@ -7,6 +7,7 @@ import subprocess
 import sys
 import weakref
 from pathlib import Path
+from threading import current_thread
 
 import numpy as np
 import pytest
@@ -88,7 +89,9 @@ def test_a_sparse_sum_keeps_its_arrays_alive_while_the_kernel_reads_them(monkeyp
 def test_streamed_results_come_in_order_and_few_are_made_ahead(threads, monkeypatch):
     monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
     begun = []
-    results = kernels.streamed(lambda item: begun.append(item) or item, range(100), steps=1 << 40)
+    results = kernels.streamed(
+        lambda item, room: begun.append(item) or room, range(100), steps=1 << 40, room=lambda item: (item, current_thread())
+    )
     for item, result in zip(range(100), results, strict=True):
-        assert result == item
+        assert result == (item, current_thread())
         assert len(begun) <= item + 1 + threads

@@ -35,7 +35,7 @@ from flwr_robustcomp.wire import offer
 from flwr_robustcomp.wire.flower import with_content
 from flwr_robustcomp.wire.flower.containers import config_of, content_of, records_in
 from flwr_robustcomp.wire.flower.size_mod import count_packed_arrays
-from flwr_robustcomp.wire.npy import LazyTensors, VectorBuffer, record_of
+from flwr_robustcomp.wire.npy import ArrayBuffer, LazyTensors, record_of
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.wire.protocol.old_api_records import SECAGG_CONFIG, SECAGG_REFUSED
 
@@ -293,7 +293,7 @@ class CompressionMod(TrainingMod):
         """Compress the update of the ``index``-th group of arrays, applying error feedback, clipping and EF21 as configured."""
         part = plan.parts[index]
         exchange = trained.exchange
-        buffer = VectorBuffer(part.stop - part.start, working_name(exchange.layout.dtype_name))
+        buffer = ArrayBuffer((part.stop - part.start,), working_name(exchange.layout.dtype_name))
         is_arraywise = any(isinstance(span.compressor, Arraywise) for span in part.spans)
         trained.take_update(part.slots, buffer.view(), keep_range=is_arraywise)
         x = torch.from_numpy(buffer.view())  # then x + e, then the new residual

@@ -21,6 +21,7 @@ from flwr_robustcomp.compressors.packing.exact import keeps_non_finite
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import Part, Span, parts_of
 from flwr_robustcomp.compressors.payload import working_name
+from flwr_robustcomp.strategies.core.draft import Draft
 from flwr_robustcomp.strategies.replies.checks import Update, common_to_most
 
 __all__ = [
@@ -105,14 +106,20 @@ class SumByArray:
         return torch.cat([self.take(number) for number in range(len(self.arrays))])
 
     @np.errstate(over="ignore", invalid="ignore")  # a strategy refuses a step that is not finite
-    def subtracted_from(self, weights: Tensor, number: int, factor: float) -> Tensor:
-        """Return some weights minus a multiple of the array at an index, which this takes, in the working dtype."""
-        entries = self.arrays[number].take().reshape(weights.shape)
-        for band, before in bands(entries, as_view(weights)):
+    def subtracted_from(self, weights: Tensor, number: int, factor: float, room: Tensor | None = None) -> Tensor:
+        """Return some weights minus a multiple of the array at an index, which this takes, in the working dtype.
+
+        The result is the ``room``, if that has this dtype.
+        """
+        entries = self.arrays[number].take(None if room is None else room.numpy().reshape(-1))
+        out = torch.from_numpy(entries.reshape(weights.shape))
+        if room is not None and room.dtype == out.dtype:
+            out = room
+        for band, before, result in bands(entries, as_view(weights), out.numpy()):
             if factor * self.scale != 1:
                 band *= factor * self.scale
-            np.subtract(widened(before), band, out=band)
-        return torch.from_numpy(entries)
+            np.subtract(widened(before), band, out=result)
+        return out
 
 
 StepVector = Tensor | PackedSum | SumByArray
@@ -247,14 +254,25 @@ def _by_array(step: StepVector) -> SumByArray | None:
 
 
 def stepped(
-    model: Mapping[str, Tensor], layout: Layout, spans: Sequence[Span], step: StepVector, step_size: float
+    model: Mapping[str, Tensor],
+    layout: Layout,
+    spans: Sequence[Span],
+    step: StepVector,
+    step_size: float,
+    draft: Draft | None = None,
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield the name and value of each compressed array in ``model - step_size * step``. The values may share one buffer."""
+    """Yield the name and value of each compressed array in ``model - step_size * step``.
+
+    The values may share one buffer, or be rooms of the ``draft``.
+    """
     summed = _by_array(step)
     if summed is not None:
         names = [slot.name for slot in layout.compressed]
         arrays = kernels.streamed(
-            lambda i: summed.subtracted_from(model[names[i]], i, step_size), range(len(names)), layout.dim
+            lambda i, room: summed.subtracted_from(model[names[i]], i, step_size, room),
+            range(len(names)),
+            layout.dim,
+            room=lambda i: None if draft is None else draft.room(names[i], model[names[i]]),
         )
         yield from zip(names, arrays, strict=True)
         return

@@ -9,13 +9,13 @@ from dataclasses import dataclass
 
 import numpy as np
 import torch
-from flwr.app import Array
 from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import as_numpy, as_view, distance, in_dtype
 from flwr_robustcomp.compressors.packing.exact import is_non_negative
+from flwr_robustcomp.strategies.core.draft import Draft
 from flwr_robustcomp.strategies.core.next_model import agreed_ties, finite_norm, is_finite_model, project
 from flwr_robustcomp.strategies.core.round import NextModel, Round
 from flwr_robustcomp.wire.flower import LOG
@@ -53,7 +53,12 @@ class PostProcessor:
     radius: float | None = None
 
     def __call__(
-        self, arrays: Iterable[tuple[str, Tensor]], buffers: Mapping[str, Tensor], *, pruned: bool = False
+        self,
+        arrays: Iterable[tuple[str, Tensor]],
+        buffers: Mapping[str, Tensor],
+        *,
+        pruned: bool = False,
+        draft: Draft | None = None,
     ) -> NextModel | None:
         """Return the next model, or None if it is not finite in the model's dtypes.
 
@@ -65,29 +70,37 @@ class PostProcessor:
             Separately aggregated arrays, such as BatchNorm statistics; they replace the combined ones of the same name.
         pruned : bool
             Whether zeros may be intended, as in the result of the app's strategy. Only negative entries are then repaired.
+        draft : Draft, optional
+            The draft in whose rooms the ``arrays`` are computed.
         """
         layout = self.round_.layout
-        distances: list[float] = []
-        finished: dict[str, Array] = {name: wire.to_array(tensor) for name, tensor in buffers.items()}
         if not is_finite_model(buffers, self.start):
             return None
         if self.radius is not None:
             arrays = self._projected(arrays)
-        for name, combined in arrays:
-            if name in buffers:
-                continue
-            repaired = self._repaired(name, combined, pruned=pruned)
-            if repaired is None:
-                return None
-            after, moved = repaired
-            finished[name] = wire.to_array(after)
-            if name in layout.numbers:
-                distances.append(moved)
+        draft = draft or Draft()
+        step = self._put_repaired(draft, ((name, array) for name, array in arrays if name not in buffers), pruned=pruned)
+        if step is None:
+            return None
+        finished = {name: wire.to_array(tensor) for name, tensor in buffers.items()} | draft.finish()
         for name, source in agreed_ties(self.round_.updates).items():
             if name in finished and source in finished and finished[name].shape == finished[source].shape:
                 finished[name] = copy.copy(finished[source])
         model = record_of((name, finished[name]) for name in layout.order)
-        return NextModel(wire.for_app(model, layout.app_dtypes), math.hypot(*distances))
+        return NextModel(wire.for_app(model, layout.app_dtypes), step)
+
+    def _put_repaired(self, draft: Draft, arrays: Iterable[tuple[str, Tensor]], *, pruned: bool) -> float | None:
+        """Put the repaired arrays into the draft. Return how far the compressed ones have moved; None if one is not finite."""
+        distances = []
+        for name, combined in arrays:
+            repaired = self._repaired(name, combined, pruned=pruned)
+            if repaired is None:
+                return None
+            after, moved = repaired
+            draft.put(name, after)
+            if name in self.round_.layout.numbers:
+                distances.append(moved)
+        return math.hypot(*distances)
 
     def _repaired(self, name: str, combined: Tensor, *, pruned: bool) -> tuple[Tensor, float] | None:
         """Return an array of the next model, and how far its finite entries have moved; None if it is not finite."""

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.packing.layout import COMPLEX
+from flwr_robustcomp.strategies.core.draft import Draft
 from flwr_robustcomp.strategies.core.next_model import PackedSum, SumByArray, agreed_ties, as_dense, finite_norm, stepped
 from flwr_robustcomp.strategies.core.post_processing import NextModel, PostProcessor
 from flwr_robustcomp.strategies.core.round import Outcome, SkippedRound, by_content
@@ -150,15 +151,16 @@ class KeptUpdates(AcceptedUpdates):
         """Whether the step is a sum with a term for each update. If it is not, every reply carries the whole step."""
         return isinstance(self.outcome.step, PackedSum) or self.outcome.terms is not None
 
-    def stepped(self) -> Iterator[tuple[str, Tensor]]:
+    def stepped(self, draft: Draft | None = None) -> Iterator[tuple[str, Tensor]]:
         """Yield the compressed arrays of the model after the defence's step, before `PostProcessor`. All reuse one buffer."""
         round_ = self.post_processor.round_
-        arrays = stepped(self.post_processor.start, round_.layout, round_.spans, self.outcome.step, self.step_size)
+        arrays = stepped(self.post_processor.start, round_.layout, round_.spans, self.outcome.step, self.step_size, draft)
         return ((name, self.zeros.in_mean(name, array)) for name, array in arrays)
 
     def mean(self) -> NextModel:
         """Return the next model: the current one minus the defence's aggregate. Raise `SkippedRound` if it overflows."""
-        if (model := self.post_processor(self.stepped(), self.buffers)) is None:
+        draft = Draft() if self.post_processor.radius is None else None  # a projection makes new arrays
+        if (model := self.post_processor(self.stepped(draft), self.buffers, draft=draft)) is None:
             raise SkippedRound("the step overflows the model's dtype")
         return model
 
