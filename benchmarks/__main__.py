@@ -18,6 +18,7 @@ _RECIPE = {
 }
 _SUBJECTS = {
     **_RECIPE,
+    "large-short": large.short,
     "growth": large.growth,
     "nodes": nodes.measure,
     "deployed-smollm": smollm.large,

@@ -32,7 +32,7 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from flwr_robustcomp.wire.downlink.records import array_bytes
 
-__all__ = ["growth", "measure"]
+__all__ = ["growth", "measure", "short"]
 
 _ROUNDS = 6
 
@@ -102,22 +102,29 @@ class _DiLoCo(FedAvg):
         return arrays, metrics
 
 
-def measure(quick: bool) -> Section:
-    """Measure whole rounds, beside stock Flower."""
+def measure(quick: bool, names: Iterable[str] = _CASES) -> Section:
+    """Measure whole rounds of some cases, beside the first of them. Each row is also printed as soon as it is known."""
     shapes = _shapes(width=128, layers=2) if quick else _shapes(width=1024, layers=14)
     weights = sum(map(math.prod, shapes.values()))
-    runs = {name: _costs(case, shapes) for name, case in _CASES.items()}
-    stock = runs["FedAvg"]
+    stock: list[_Cost] = []
     rows = []
-    for name, costs in runs.items():
+    for name in names:
+        costs = _costs(_CASES[name], shapes)
+        stock = stock or costs
         times = (_later_seconds(costs), _later_seconds(costs) / _later_seconds(stock), costs[0].seconds / stock[0].seconds)
         rows.append((name, *(f"{each:.2f}" for each in times), *_peaks_in_models(costs, weights, _CASES[name].dtype)))
+        print(*rows[-1], sep=" | ", flush=True)
     columns = ("case", "server's seconds", "against FedAvg", "the same in round 1", "server's peak", "node's peak")
     method = (
         f"Elapsed times outside the nodes, as means of rounds {_FIRST_LATER_ROUND} to {_ROUNDS}. "
         "Peaks are of any round, in models of the case's own precision."
     )
     return Section("Whole rounds of a large model", method, [Table(f"{weights:,} weights", columns, rows)])
+
+
+def short(quick: bool) -> Section:
+    """Measure only the cases of plain FedAvg with three nodes in float32."""
+    return measure(quick, ("FedAvg", "two bits", "auto", "auto, two threads"))
 
 
 def growth(quick: bool) -> Section:
