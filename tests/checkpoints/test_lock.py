@@ -76,6 +76,7 @@ def test_a_run_can_wait_for_the_one_that_is_ending(tmp_path: Path, monkeypatch: 
             pass
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows deletes no open file")
 def test_a_lock_file_that_vanishes_is_made_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from flwr_robustcomp.checkpoints import lock
 

@@ -39,7 +39,7 @@ def train(wards, folder, rounds, stock=None, watch=lambda *_: None, grid=None, *
 
 def table(main, folder):
     assert main("sites", folder / "records", "--out", folder / "sites.json").returncode == 0
-    return {site["name"]: site for site in json.loads((folder / "sites.json").read_text())}
+    return {site["name"]: site for site in json.loads((folder / "sites.json").read_text(encoding="utf-8"))}
 
 
 def test_the_table_counts_each_sites_rounds_bytes_and_share(main, tmp_path):

@@ -31,7 +31,7 @@ def test_a_trial_from_inside_the_app_leaves_it_untouched(tmp_path, monkeypatch, 
         2 * 4 + 2 * 2
     )  # the default holds, and only it repeats
     assert "±" in result.stdout
-    assert any(diff.read_text() in result.stdout for diff in out.glob("*.diff"))
+    assert any(diff.read_text(encoding="utf-8") in result.stdout for diff in out.glob("*.diff"))
     assert "training\n" not in result.stdout
     assert "configured_strategy" in (out / "report.html").read_text("utf-8")
 
@@ -83,7 +83,7 @@ def test_a_suite_resumes_until_its_app_changes(tmp_path, monkeypatch, capsys):
     def recorded_runs(strategies):
         (folder / "suite.toml").write_text(f'title = "T"\nstrategies = {strategies}\nbase.app = "."')
         assert main("compare", "tiny/suite.toml", "--out", "tiny/out", "--jobs", "1").returncode == 0
-        return len((folder / "out/costs.jsonl").read_text().splitlines())
+        return len((folder / "out/costs.jsonl").read_text(encoding="utf-8").splitlines())
 
     assert recorded_runs(["app"]) == 1
     assert recorded_runs(["app", "fed-median"]) == 2
@@ -104,6 +104,6 @@ def test_a_root_that_never_works_fails_the_trial(tmp_path, monkeypatch, capsys):
 def test_an_app_that_keeps_its_best_model_is_refused(tmp_path, monkeypatch, capsys):
     manifest = write_app(tmp_path) / "pyproject.toml"
     table = "[tool.flwr.app.config]\n"
-    manifest.write_text(manifest.read_text().replace(table, f"{table}robustcomp.policy.keep_best = 'loss'\n"))
+    manifest.write_text(manifest.read_text(encoding="utf-8").replace(table, f"{table}robustcomp.policy.keep_best = 'loss'\n"))
     result = caller(tmp_path, monkeypatch, capsys)("trial", str(manifest.parent), "--nodes", "5")
     assert result.returncode and "keep_best" in result.stderr

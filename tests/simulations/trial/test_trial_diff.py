@@ -100,7 +100,9 @@ def test_a_diff_applies_without_showing_the_run_config(tmp_path, tool, config):
     assert "s3cret" not in diff
     subprocess.run(tool, input=diff.encode(), cwd=folder, check=True)
     assert read_manifest(folder, {}).run_config == before | {"robustcomp.bits": 1}
-    assert flatten(tomllib.loads((folder / "pyproject.toml").read_text()))["tool.hatch.metadata.allow-direct-references"]
+    assert flatten(tomllib.loads((folder / "pyproject.toml").read_text(encoding="utf-8")))[
+        "tool.hatch.metadata.allow-direct-references"
+    ]
 
 
 def test_there_is_no_diff_that_would_have_to_quote_a_value(tmp_path):
