@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import importlib
 import logging
+import os
 import pkgutil
 import sys
 from collections import UserDict
@@ -100,6 +101,10 @@ for _name, _command in _COMMANDS.items():
     app.command(_name, help=_command.summary)(lambda: None)
 
 
+_WAITING = "OMP_WAIT_POLICY"
+"""By default torch's threads spin while they wait for each other, which on busy cores takes far longer than small work does."""
+
+
 def _print_version(asked: bool) -> None:
     if asked:
         typer.echo(f"robustcomp {__version__}")
@@ -113,9 +118,12 @@ def _before_command(
         bool, typer.Option("--version", help="Print the version.", callback=_print_version, is_eager=True)
     ] = False,
 ) -> None:
-    """Silence Flower's per-round log messages, which would bury the progress bar."""
-    if context.invoked_subcommand == "supernode":  # whose output is Flower's log
+    """Silence Flower's per-round log messages, which would bury the progress bar, and let torch's idle threads sleep."""
+    if context.invoked_subcommand == "supernode":  # whose output is Flower's log, and whose environment is the app's
         return
+    if _WAITING not in os.environ:
+        os.environ[_WAITING] = "PASSIVE"
+        context.call_on_close(functools.partial(os.environ.pop, _WAITING, None))
     importlib.import_module("flwr")  # which sets the level of its log
     log = logging.getLogger("flwr")
     context.call_on_close(functools.partial(log.setLevel, log.level))

@@ -1,6 +1,8 @@
 """Commands that train nothing load no torch, whose import takes longer than their work."""
 
 import inspect
+import os
+import re
 import subprocess
 import sys
 
@@ -63,3 +65,15 @@ def test_the_word_for_a_trim_is_that_of_the_strategys_signature():
     for name in STRATEGIES:
         words = {"trim", "num_malicious_nodes", *(["beta"] if name == "fed-trimmed-avg" else [])}
         assert words & {parameter.name for parameter in settable(name)} == {trim_word(name)} - {None}, name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("chosen", "spins"), [({}, False), ({"OMP_WAIT_POLICY": "ACTIVE"}, True)])
+def test_torchs_idle_threads_sleep_unless_the_user_says_otherwise(chosen, spins):
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("OMP_", "GOMP_"))}
+    command = [sys.executable, "-m", "flwr_robustcomp.cli", "doctor"]
+    process = subprocess.run(command, env=inherited | chosen | {"OMP_DISPLAY_ENV": "VERBOSE"}, capture_output=True, text=True)
+    counts = re.findall(r"GOMP_SPINCOUNT = '(\d+)'", process.stderr)
+    if not counts:
+        pytest.skip("this torch has another OpenMP than GNU's")
+    assert {int(count) > 0 for count in counts} == {spins}
