@@ -96,7 +96,7 @@ class MajoritySigns:
         return bool(opposition > _LEAST_OPPOSITION * deviation and mean < -leeway)
 
     def _move_without_best_third(self, records: Records, testimony: Testimony) -> bool:
-        """Whether the updates have a common direction, and the best third do not share it."""
+        """Whether the updates have a common direction that the best third do not share, as where most labels are wrong."""
         are_aligned = testimony.alignment.mean() > _MEAN_ALIGNMENT * self.alignment
         best_are_aligned = np.median(testimony.alignment[records.best]) > self.alignment
         return bool(are_aligned and not best_are_aligned)
@@ -203,7 +203,7 @@ class Judge:
         return trust.noise + weight * (latest_noise - trust.noise)
 
     def _scatter(self, records: Records) -> float:
-        """Return how much the average cosine varies between nodes."""
+        """Return how much the average cosine varies between nodes. Honest ones differ so much from a one-sided sample."""
         return min(robust_deviation(records.cosine), self.most_noise)
 
     def _alert(self, trust: Trust, records: Records, testimony: Testimony, collusion: Matrix, deviation: float) -> float:
@@ -255,11 +255,14 @@ class Judge:
         return np.asarray((records.replies >= _PROVEN_REPLIES) & (records.merit > MIDWAY * abs(records.merit.mean())))
 
     def _is_hostile(self, records: Records, collusion: Matrix) -> Mask:
-        """Mark the nodes that collude, or that clearly oppose the root."""
+        """Mark the nodes that collude, or that clearly oppose the root. Patience would shield a majority that turns late."""
         return np.asarray((collusion > self.signs.alignment) | (records.cosine < -self.clear * self.most_noise))
 
     def _favour(self, records: Records, testimony: Testimony, deviation: float) -> Matrix:
-        """Favour a node from a clear lead on, until it is doubted. Bar it for good after an exclusion or a suspect start."""
+        """Favour a node from a clear lead on, until it is doubted. Bar it for good after an exclusion or a suspect start.
+
+        A site with rare classes has such a lead, and the later stages would otherwise hold it back.
+        """
         unit = min(deviation, self.most_noise)
         leads = records.advantage > self.clear * unit
         is_excluded = records.doubt >= 1
@@ -271,6 +274,7 @@ class Judge:
         """Mark the new nodes that oppose the root, that arrive while most do, or that lead at once.
 
         A node that leads at once resembles a one-sided sample, unless its long update shows that its data are new to the model.
+        The later stages spare a favoured node, so an attacker, such as one with wrong labels, must not become one.
         """
         opposes = np.minimum(testimony.at_model, np.median(testimony.cosines)) < -unit
         resembles_sample = leads & ~testimony.long

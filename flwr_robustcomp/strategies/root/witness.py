@@ -231,7 +231,7 @@ class RootWitness(Stage):
         )
 
     def _effort(self, norms: Matrix, usual_norm: float) -> Matrix:
-        """Return factors on the cosines, because a very short update neither helps nor harms."""
+        """Return factors on the cosines, or a majority could stall the run with very short updates that point the right way."""
         return np.asarray(np.minimum(1, self.ordinary * norms / usual_norm))
 
     def _direction(self, round_: Round, arrays: ArrayRecord) -> tuple[Tensor, float, Model]:
@@ -302,7 +302,10 @@ class RootWitness(Stage):
         return self._apply_weights(replace(survivors, updates=updates), records)
 
     def _large_sites(self, records: Records, helping: Mask, norm_ratios: Matrix) -> Mask:
-        """Mark the undoubted nodes whose updates are unusually long, and help more than most."""
+        """Mark the undoubted nodes whose updates are unusually long, and help more than most.
+
+        No other node vouches for a site that holds most of the data, so it would train at the pace of the small ones.
+        """
         return np.asarray((records.weights == 1) & helping & (records.advantage > 0) & (norm_ratios > self.ordinary))
 
     def _apply_weights(self, survivors: Survivors, records: Records) -> Survivors:

@@ -147,6 +147,7 @@ class Leniency(Stage):
         return directions.consistency >= max(_LEAST_CONSISTENCY, self.needed_agreement(round_, directions))
 
     def _has_label_skew(self, directions: Directions) -> bool:
+        """Whether the nodes hardly share a label. They push back too little against wrong labels to do without the limits."""
         return directions.dispersion > 1 and directions.agreement < _SKEWED_AGREEMENT * self.agreement
 
     def next_buffers(self, round_: Round, survivors: Survivors, outcome: Outcome) -> Mapping[str, Tensor] | None:

@@ -120,7 +120,10 @@ class Reputation(Stage):
         return np.asarray(np.minimum(0, cosines.scores(conformity=0) + self.chance))
 
     def _reference(self, standings: Matrix, trim: int, is_relaxed: bool) -> float:
-        """Return the (trim + 1)-th lowest standing. Under relaxed limits, the others' gains may not leave a node behind."""
+        """Return the (trim + 1)-th lowest standing, and at most 0 under relaxed limits.
+
+        An excused node earns no scores, so the others' rising standings would leave a site that differs behind.
+        """
         reference = float(np.sort(standings)[min(trim, (len(standings) - 1) // 2)])
         if is_relaxed:
             return min(reference, 0.0)

@@ -192,7 +192,8 @@ class Response(Stage):
         response = cos(x - the mean of the node's earlier updates, w - the mean of the models that it trained then)
 
     is positive for nearly any data, and negative if the node reverses its update. No other node's data matter. FLDetector
-    (Zhang et al. 2022) has a related idea.
+    (Zhang et al. 2022) has a related idea. Under strong label skew, honest updates oppose each other too, so the stages
+    that compare nodes miss a reversal.
 
     A loss can curve downwards in a small array, such as the router of a mixture of experts, whereas a reversal shows in most
     weights. So the cosine is also taken in each array, and the response is at least their median by size.
