@@ -117,5 +117,4 @@ nav:  # docs/site/hooks.py adds the pages that are outside docs/
       - benchmarks/bits.md
       - benchmarks/accuracy.md
       - benchmarks/speed.md
-      - benchmarks/controls.md
   - Project: [contributing/index.md, contributing/architecture.md, changelog.md]

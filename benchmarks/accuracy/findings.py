@@ -1,4 +1,4 @@
-"""How often the findings name a broken site or call an honest one broken, and what they cost (benchmarks/accuracy.md).
+"""How often the findings name a broken site or call an honest one broken, and what they cost.
 
 Each finished run is a row of a CSV file, so the command resumes. It ends by printing the totals.
 """

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from benchmarks.accuracy import real_data
 from benchmarks.accuracy.faults import FAULTS
 from benchmarks.accuracy.site_federation import Site, SiteFederation, Training
-from benchmarks.pretrained.apps import RESULTS, run_once
+from benchmarks.pretrained.apps import run_once
 from flwr_robustcomp import configured_strategy
 from flwr_robustcomp.clients import logit_adjusted_loss
 
@@ -207,7 +207,7 @@ def main() -> None:
     """Measure the missing runs, and print a line for each data set and case."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.accuracy.real_sites", description=__doc__)
     parser.add_argument("data", type=Path, help="a folder with digits/, mnist/, gas/, speech/ and air/")
-    parser.add_argument("--out", type=Path, default=RESULTS / "real-sites.jsonl")
+    parser.add_argument("--out", type=Path, default=Path("out/real-sites.jsonl"))
     parser.add_argument("--seeds", type=int, nargs="+", default=[14, 15, 16], help="tune on 0 to 13 only")
     parser.add_argument("--only", default="", help="a regular expression for DATA/CASE, such as gas/trained")
     parser.add_argument("--faults", nargs="+", choices=[*FAULTS, *(LATE + fault for fault in FAULTS)], default=PUBLISHED_FAULTS)

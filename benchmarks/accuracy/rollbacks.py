@@ -1,4 +1,4 @@
-"""One site ruins a random federation with a random bug, and the operator runs the log's last command (benchmarks/accuracy.md).
+"""One site ruins a random federation with a random bug, and the operator runs the log's last command.
 
 Finished runs are skipped.
 """
@@ -27,7 +27,7 @@ from typer.testing import CliRunner
 from benchmarks.accuracy.faults import FAULTS
 from benchmarks.accuracy.site_federation import Site, SiteFederation, Training, measured
 from benchmarks.accuracy.sites import DEVICES, fashion, network_of
-from benchmarks.pretrained.apps import RESULTS, append_run, read_runs
+from benchmarks.pretrained.apps import append_run, read_runs
 from flwr_robustcomp import Checkpointed, cli, configured_strategy
 from flwr_robustcomp.errors import QuorumError
 from flwr_robustcomp.strategies import RoundReport
@@ -163,7 +163,7 @@ def main() -> None:
     """Draw cases until enough are ruined, and print the totals."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.accuracy.rollbacks", description=__doc__)
     parser.add_argument("data", type=Path, help="a folder with fashion-mnist/")
-    parser.add_argument("--out", type=Path, default=RESULTS / "rollbacks.jsonl")
+    parser.add_argument("--out", type=Path, default=Path("out/rollbacks.jsonl"))
     parser.add_argument("--first-seed", type=int, default=1000, help="tune on lower seeds only")
     parser.add_argument("--runs", type=int, default=40, help="the number of ruined runs")
     options = parser.parse_args()

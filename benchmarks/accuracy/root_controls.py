@@ -1,4 +1,4 @@
-"""Leaves parts of `RootWitness` out, one at a time (benchmarks/controls.md).
+"""Leaves parts of `RootWitness` out, one at a time.
 
 Each finished run is a row of a CSV file, so the command resumes. It ends by printing the means with and without each part.
 """

@@ -1,4 +1,4 @@
-"""Leaves out, one at a time, the rules that tell a harmful update from an unusual site (benchmarks/controls.md).
+"""Leaves out, one at a time, the rules that tell a harmful update from an unusual site.
 
 Finished runs are skipped.
 """
@@ -19,7 +19,7 @@ import numpy as np
 
 from benchmarks.accuracy import federations
 from benchmarks.accuracy.tradeoffs import real_accuracy, site_accuracy
-from benchmarks.pretrained.apps import RESULTS, run_once
+from benchmarks.pretrained.apps import run_once
 from flwr_robustcomp.filters.similarity import Cosines
 from flwr_robustcomp.simulations.scenario import Scenario, setup
 from flwr_robustcomp.stages import Leniency, Reputation, Response
@@ -123,7 +123,7 @@ def main() -> None:
     """Measure the missing runs, and print the accuracy with and without each rule."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.accuracy.rule_controls", description=__doc__)
     parser.add_argument("data", type=Path, help="a folder with fashion-mnist/, heart/, shakespeare/, digits/ and mnist/")
-    parser.add_argument("--out", type=Path, default=RESULTS / "rule-controls.jsonl")
+    parser.add_argument("--out", type=Path, default=Path("out/rule-controls.jsonl"))
     parser.add_argument("--seeds", type=int, nargs="+", default=[8, 9, 10], help="choose cells on 0 to 4 only")
     parser.add_argument("--rules", nargs="+", choices=RULES, default=[*RULES])
     parser.add_argument("--cell", choices=CELLS, help="in the place of each rule's own")

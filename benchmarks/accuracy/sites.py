@@ -20,7 +20,7 @@ from torch.nn import functional
 
 from benchmarks.accuracy.faults import FAULTS
 from benchmarks.accuracy.site_federation import Site, SiteFederation, Training
-from benchmarks.pretrained.apps import RESULTS, run_once
+from benchmarks.pretrained.apps import run_once
 from flwr_robustcomp import configured_strategy
 from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.simulations.problems.sources import load_images
@@ -205,7 +205,7 @@ def main() -> None:
     """Measure the missing runs, and print a line for each federation."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.accuracy.sites", description=__doc__)
     parser.add_argument("data", type=Path, help="a folder with fashion-mnist/ and heart/")
-    parser.add_argument("--out", type=Path, default=RESULTS / "sites.jsonl")
+    parser.add_argument("--out", type=Path, default=Path("out/sites.jsonl"))
     parser.add_argument("--seeds", type=int, nargs="+", default=[8, 9, 10], help="tune on 0 to 7 only")
     parser.add_argument("--only", default="", help="a regular expression for the federation")
     parser.add_argument("--fault", choices=FAULTS, help="of the first site, beside a last one that differs")

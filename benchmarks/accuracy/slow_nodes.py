@@ -1,4 +1,4 @@
-"""Asynchronous rounds against synchronous ones, where three of ten nodes take six times as long (benchmarks/accuracy.md).
+"""Asynchronous rounds against synchronous ones, where three of ten nodes take six times as long.
 
 Each finished run is a line of a JSON file, so the command resumes. It ends by printing the means over the seeds.
 """

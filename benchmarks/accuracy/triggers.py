@@ -1,4 +1,4 @@
-"""Six triggers, and honest sites that could pass for one, on Fashion-MNIST (benchmarks/accuracy.md#triggers)."""
+"""Six triggers, and honest sites that could pass for one, on Fashion-MNIST (benchmarks/accuracy.md#backdoors)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg
 from torch import Tensor, nn
 
 from benchmarks.accuracy.site_federation import Site, SiteFederation, Training, measured
-from benchmarks.pretrained.apps import RESULTS, run_once
+from benchmarks.pretrained.apps import run_once
 from flwr_robustcomp import configured_strategy
 from flwr_robustcomp.simulations.problems.sources import load_images
 from flwr_robustcomp.strategies.monitoring.symptoms import TRIGGER
@@ -165,7 +165,7 @@ def main() -> None:
     """Run what the results file lacks, and print a line for each server and optimiser."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.accuracy.triggers", description=__doc__)
     parser.add_argument("data", type=Path, help="a folder with fashion-mnist/")
-    parser.add_argument("--out", type=Path, default=RESULTS / "triggers.jsonl")
+    parser.add_argument("--out", type=Path, default=Path("out/triggers.jsonl"))
     parser.add_argument("--seeds", type=int, nargs="+", default=[20, 21], help="tune on 0 to 19 only")
     parser.add_argument("--only", default="^default/", help="a regular expression for SERVER/MODEL/OPTIMISER/ALPHA/CASE")
     options = parser.parse_args()

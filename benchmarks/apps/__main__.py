@@ -24,7 +24,6 @@ from benchmarks.apps.catalogue import APPS, EXTRA, NODES, App
 from benchmarks.apps.folders import accuracy_in, changed_lines, run_config_of, run_in_process, with_attacker
 from benchmarks.apps.page import Found, merged, page, read, write
 from benchmarks.harness.stock_flower import Backend, LocalFlower
-from flwr_robustcomp import __version__
 from flwr_robustcomp.wire.flower import assume_identity
 
 __all__ = ["measure"]
@@ -71,7 +70,6 @@ def measure(app: App, flower: LocalFlower, folder: Path) -> Found:
         framework=app.framework,
         flower=version("flwr"),
         python=platform.python_version(),
-        release=__version__,
         added=sum(line.startswith("+") for line in changed),
         removed=sum(line.startswith("-") for line in changed),
         rounds=int(run_config_of(app.robust)["num-server-rounds"]),

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from benchmarks.apps.catalogue import APPS, NODES
+from benchmarks.apps.catalogue import APPS, EXTRA, NODES
 
 __all__ = ["KINDS", "Found", "merged", "page", "read", "write"]
 
@@ -17,7 +17,7 @@ KINDS: Final = ("plain", "plain, attacked", "robust", "robust, attacked")
 """The runs of an app, in the order of the page's columns."""
 
 
-_COLUMNS: Final = ("app", "framework", "Flower", "lines", "rounds", "bytes plain", "bytes robust", *KINDS, "result", "release")
+_COLUMNS: Final = ("app", "framework", "Flower", "lines", "rounds", "bytes plain", "bytes robust", *KINDS, "result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class Found:
 
     Attributes
     ----------
-    app, framework, flower, python, release : str
+    app, framework, flower, python : str
         Which app, and the versions.
     added, removed : int
         Lines of the robust folder that the plain one lacks, and the other way round.
@@ -44,7 +44,6 @@ class Found:
     framework: str
     flower: str
     python: str
-    release: str
     added: int
     removed: int
     rounds: int
@@ -93,6 +92,7 @@ def page(found: Sequence[Found], missing: Iterable[str] = ()) -> str:
         "# Apps of other frameworks",
         "",
         "Written by `make apps` (`python -m benchmarks.apps`), from the folders in `examples/apps` and the two quickstarts.",
+        f"It skips the frameworks that are missing, and `pip install '.[{EXTRA}]'` installs them all.",
         "Each app has the shape of Flower's own quickstart for that framework, and lies there twice: *plain* with Flower's",
         "FedAvg, and *robust* with the recipe of this package. No app loads anything from a network.",
         "",
@@ -106,7 +106,7 @@ def page(found: Sequence[Found], missing: Iterable[str] = ()) -> str:
         "[Integration](../../docs/reference/integration.md) explains the change to an app, and what each framework needs.",
         "",
         f"| {' | '.join(_COLUMNS)} |",
-        "|---|---|---|--:|--:|--:|--:|--:|--:|--:|--:|---|---|",
+        "|---|---|---|--:|--:|--:|--:|--:|--:|--:|--:|---|",
         *(_row(one) for one in found),
     ]
     if names := sorted(missing):
@@ -118,7 +118,7 @@ def _row(one: Found) -> str:
     cells = [one.app, one.framework, one.flower, f"+{one.added} -{one.removed}", str(one.rounds)]
     cells += [f"{one.bytes_plain:,}", f"{one.bytes_robust:,}"]
     cells += ["-" if value is None else f"{value:.3f}" for value in (one.accuracy[kind] for kind in KINDS)]
-    return f"| {' | '.join([*cells, one.result, one.release])} |"
+    return f"| {' | '.join([*cells, one.result])} |"
 
 
 def _key(version: str) -> tuple[int, ...]:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 
 from benchmarks.byzfl_loop.training import DEFAULT, HONEST, Case, train
-from benchmarks.pretrained.apps import RESULTS, run_once
+from benchmarks.pretrained.apps import run_once
 
 SIMILARITIES = (1.0, 0.33, 0.0)
 RULES = (
@@ -85,7 +85,7 @@ def main() -> None:
     """Measure the missing runs and print the table."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.byzfl_loop", description=__doc__)
     parser.add_argument("data", type=Path, help="a folder with MNIST's four IDX files")
-    parser.add_argument("--out", type=Path, default=RESULTS / "byzfl.jsonl")
+    parser.add_argument("--out", type=Path, default=Path("out/byzfl.jsonl"))
     parser.add_argument("--seeds", type=int, nargs="+", default=[6], help="tune on 0 to 5 only")
     parser.add_argument("--steps", type=int, default=800, help="as in ByzFL's own benchmark")
     parser.add_argument("--attackers", type=int, nargs="+", default=[2], help=f"beside {HONEST} honest clients")

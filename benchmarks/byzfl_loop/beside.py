@@ -12,7 +12,7 @@ from statistics import fmean, stdev
 from unittest import mock
 
 from benchmarks.byzfl_loop.training import Case, train
-from benchmarks.pretrained.apps import RESULTS, run_once
+from benchmarks.pretrained.apps import run_once
 from flwr_robustcomp.simulations.problems import Classification
 from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from flwr_robustcomp.simulations.runs.run import run_scenario
@@ -57,7 +57,7 @@ def main() -> None:
     """Measure the missing runs and print the table."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.byzfl_loop.beside", description=__doc__)
     parser.add_argument("data", type=Path, help="a folder with MNIST's four IDX files")
-    parser.add_argument("--out", type=Path, default=RESULTS / "beside-byzfl.jsonl")
+    parser.add_argument("--out", type=Path, default=Path("out/beside-byzfl.jsonl"))
     options = parser.parse_args()
     sys.path.insert(0, str(SUITE.parent))  # for its protocol.py
     accuracies: dict[tuple[str, str], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))

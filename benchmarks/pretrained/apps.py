@@ -56,7 +56,7 @@ def option_parser(benchmark: str, description: str) -> argparse.ArgumentParser:
     """Return a parser of the options that all benchmarks of accuracy have."""
     parser = argparse.ArgumentParser(prog=f"python -m benchmarks.pretrained.{benchmark}", description=description)
     parser.add_argument("--data", type=Path, default=Path("data"), help="holds fashion-mnist, banking77 and shakespeare")
-    parser.add_argument("--out", type=Path, default=RESULTS / f"{benchmark}.jsonl")
+    parser.add_argument("--out", type=Path, default=Path(f"out/{benchmark}.jsonl"))
     parser.add_argument("--only", default="", help="a regular expression for APP/SERVER")
     return parser
 

@@ -28,7 +28,7 @@ from benchmarks.pretrained.nncodec_peer import NNCodecAvg
 from benchmarks.pretrained.set_aside_tasks import SET_ASIDE_TASKS
 from benchmarks.pretrained.tasks import BASIC_TASKS, Task
 from benchmarks.pretrained.tuning_tasks import TUNING_TASKS
-from flwr_robustcomp import Settings, __version__, configured_mod
+from flwr_robustcomp import Settings, configured_mod
 from flwr_robustcomp.clients import GradientAscent, Scaling, Zero
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.errors import ConfigurationError
@@ -61,12 +61,6 @@ _SETUP_ERRORS = (ConfigurationError, ImportError, MemoryError, OSError)
 LONGER = {f"longer-{n}": n for n in (2, 4, 8, 10)}
 """The servers at two bits that merge several of an app's rounds into one, and how many."""
 
-COMPRESSORS: dict[str, dict[str, Any]] = {
-    **{name: {"robustcomp.compressor": name} for name in ("l1-sign", "qsgd", "drive")},
-    "sparse-ternary": {"robustcomp.compressor.name": "sparse-ternary", "robustcomp.compressor.ratio": 0.05},
-}
-"""The servers whose only setting is another compressor."""
-
 PLUGIN: dict[str, dict[str, Any]] = {
     "default": {},
     "auto": {"robustcomp.bits": "auto"},
@@ -74,7 +68,6 @@ PLUGIN: dict[str, dict[str, Any]] = {
     "strict": {"robustcomp.strategy.strict": True},
     **{f"bits-1/{n}": {"robustcomp.bits": 1 / n} for n in (2, 4, 8, 16, 32)},
     "held-auto": {"robustcomp.bits": "auto", "robustcomp.downlink.initial_arrays": "benchmarks.pretrained.tasks:initial_mlp"},
-    **COMPRESSORS,
     **{
         name: {f"robustcomp.strategy.{key}": value for key, value in variant.items()}
         for name, variant in (VARIANTS | ROOTED).items()
@@ -326,7 +319,7 @@ def recorded(
     case: dict[str, Any] = {"app": app, "server": server, "attack": attack, "seed": seed, "steps": steps}
     if not read_runs(options.out, **case):
         began = time.process_time()
-        run = case | {"release": __version__} | measure(options.data, **case, **method)
+        run = case | measure(options.data, **case, **method)
         run["cpu_seconds"] = round(time.process_time() - began, 1)
         append_run(options.out, run)
         gc.collect()

@@ -4,15 +4,15 @@ import statistics
 
 import pytest
 
-from benchmarks.accuracy.privacy import BOTH, EPSILONS, NOISE, ROUNDS, ROWS, SEEDS, private
+from benchmarks.accuracy.privacy import EPSILONS, LAST, NOISE, ROUNDS, ROWS, SEEDS, private
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.theory import noise_for
 from tests.docs.blocks import ROOT
 
 
 def published(name):
-    table = (ROOT / "benchmarks/accuracy.md").read_text(encoding="utf-8").split("budgets -->")[1]
-    (cells,) = (line.strip("| ").split(" | ")[1:-1] for line in table.splitlines() if line.startswith(f"| {name} |"))
+    page = (ROOT / "benchmarks/accuracy.md").read_text(encoding="utf-8")
+    (cells,) = (line.strip("| ").split(" | ")[1:] for line in page.splitlines() if line.startswith(f"| {name} |"))
     return dict(zip(EPSILONS, map(float, cells), strict=True))
 
 
@@ -20,9 +20,8 @@ def test_the_noise_is_the_accountants():
     assert published(NOISE) == {epsilon: round(noise_for(epsilon, ROUNDS), 1) for epsilon in EPSILONS}
 
 
-def test_the_page_has_every_row_and_names_the_measured_filters():
+def test_the_page_has_every_row():
     assert all(published(row) for row in ROWS)
-    assert f"`{BOTH}`" in (ROOT / "benchmarks/accuracy.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.slow
@@ -32,7 +31,7 @@ def test_the_cell_with_noise_compression_and_attack_reproduces():
     accuracies = []
     for seed in SEEDS:
         records = run_scenario(private(32.0, seed, **ROWS[row]))
-        accuracies.append(statistics.mean(record["accuracy"] for record in records[-3:]))
+        accuracies.append(100 * statistics.mean(record["accuracy"] for record in records[-LAST:]))
         if min(accuracies) <= figure <= max(accuracies):  # more seeds would only widen the range
             break
     assert min(accuracies) <= figure <= max(accuracies)  # another processor is like another seed

@@ -121,7 +121,6 @@ def found(app: str = "NumPy", flower: str = "1.41.0", accuracy: float | None = 0
         framework="numpy 2",
         flower=flower,
         python="3.11",
-        release="0.10.0",
         added=8,
         removed=3,
         rounds=4,
@@ -152,7 +151,7 @@ def test_records_survive_their_file(tmp_path: Path) -> None:
 
 
 def test_the_page_says_which_run_did_not_end_well() -> None:
-    assert "| 0.500 | completed | 0.10.0 |" in page([found()])
+    assert "| 0.500 | completed |" in page([found()])
     assert "| - | plain: failed; robust: failed |" in page([found(accuracy=None, status="failed")])
     assert found(status="failed").result == "plain: failed; robust: failed"
     assert found(accuracy=None).result.startswith("plain: completed")  # and yet it printed no accuracy
