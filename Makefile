@@ -158,13 +158,13 @@ fuzz-replies: $(READY) ## Send a million spoilt replies to every strategy
 theory: $(READY) ## Look for a counterexample to every bound of the theory, and re-make the tables of remark 2 and of the dimension (ten minutes)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m scripts.theory
 
-results: $(READY) ## Accuracy, attacks, backdoors and traffic on the federations of benchmarks/accuracy.md (DATA=FOLDER; some hours; resumes)
+results: $(READY) ## Accuracy, attacks, backdoors and traffic on many small federations (DATA=FOLDER; some hours; resumes)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.accuracy.federations $(DATA) --out $(OUT)/federations.csv
 
 tradeoffs: $(READY) ## See what a change of the defence costs: a fixed subset of the benchmarks beside its last figures (DATA=FOLDER; some minutes)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.accuracy.tradeoffs $(DATA)
 
-apps: $(READY) ## Run the apps under examples/apps, plain and robust, on the Flower of .venv; writes benchmarks/results/apps.md
+apps: $(READY) ## Run the apps under examples/apps, plain and robust, on the Flower of .venv; writes out/apps.md
 	@$(BIN)/python -m benchmarks.apps
 
 wheels: $(READY) ## Build the source archive and the wheel of this system into out/dist, and install each in an empty environment

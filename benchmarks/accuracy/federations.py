@@ -1,4 +1,4 @@
-"""The benchmark for defaults: honest and attacked federations, trained until FedAvg has levelled off (benchmarks/accuracy.md).
+"""The benchmark for defaults: honest and attacked federations, trained until FedAvg has levelled off.
 
 Each finished run is a row of a CSV file, so the command resumes. It ends by printing the mean of every cell.
 """

@@ -43,7 +43,7 @@ def private(epsilon: float, seed: int, *, is_defended: bool = True, **changes: A
     return Scenario.parse({**fields, "nodes": NODES, "rounds": ROUNDS, "strategy": strategy, "seed": seed})
 
 
-def _accuracy(row: str, epsilon: float, records: Path) -> float:
+def accuracy(row: str, epsilon: float, records: Path) -> float:
     """Return a cell of the table, in %."""
     scenarios = [private(epsilon, seed, **ROWS[row]) for seed in SEEDS]
     curves = run_cells(scenarios, records)
@@ -59,7 +59,7 @@ def main() -> None:
     print("|---|" + "--:|" * len(EPSILONS))
     print(f"| {NOISE} |", *(f"{noise_for(epsilon, ROUNDS):.1f} |" for epsilon in EPSILONS))
     for row in ROWS:
-        print(f"| {row} |", *(f"{_accuracy(row, epsilon, records):.0f} |" for epsilon in EPSILONS), flush=True)
+        print(f"| {row} |", *(f"{accuracy(row, epsilon, records):.0f} |" for epsilon in EPSILONS), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Every example app under this interpreter's Flower: ``python -m benchmarks.apps`` writes benchmarks/results/apps.{md,json}.
+"""Every example app under this interpreter's Flower: ``python -m benchmarks.apps`` writes out/apps.{md,json}.
 
 An app is run twice by ``flwr run``, plain and robust, and twice in this process with one node that attacks. An app whose
 framework is not installed is skipped with a line. Records of other apps and of other versions of Flower stay.
@@ -91,11 +91,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     names = {app.name: app for app in APPS}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="*", choices=list(names), default=list(names), metavar="NAME", help="apps to run")
-    parser.add_argument("--out", type=Path, default=Path("benchmarks/results"), help="folder of apps.md and apps.json")
+    parser.add_argument("--out", type=Path, default=Path("out"), help="folder of apps.md and apps.json")
     options = parser.parse_args(arguments)
     os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
     logging.getLogger("flwr").setLevel(logging.CRITICAL)
     assume_identity(1)
+    options.out.mkdir(parents=True, exist_ok=True)
     records = options.out / "apps.json"
     with tempfile.TemporaryDirectory(prefix="apps-") as folder, LocalFlower() as flower:
         for name in options.only:

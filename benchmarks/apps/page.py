@@ -1,4 +1,4 @@
-"""Results of the example apps: the records and the page in benchmarks/results."""
+"""Results of the example apps: the records and the page."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def page(found: Sequence[Found], missing: Iterable[str] = ()) -> str:
         "  runs are made on nodes of one process, the others by a stock `flwr run` of the folder.",
         "- **result**: how the two `flwr run` ended.",
         "",
-        "[Integration](../../docs/reference/integration.md) explains the change to an app, and what each framework needs.",
+        "docs/reference/integration.md explains the change to an app, and what each framework needs.",
         "",
         f"| {' | '.join(_COLUMNS)} |",
         "|---|---|---|--:|--:|--:|--:|--:|--:|--:|--:|---|",
