@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.blas import one_blas_thread
 from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
@@ -399,7 +400,8 @@ class Aggregator:
         if not round_.updates:
             why = "no vector is finite" if round_.asked else "all nodes abstain"
             return _zero_step(round_, trim, why), states, None
-        result = self._defence.run(round_, plan, states, {}, Evidence())
+        with one_blas_thread():
+            result = self._defence.run(round_, plan, states, {}, Evidence())
         if isinstance(result.outcome, ConfigurationError):
             raise result.outcome
         if isinstance(result.outcome, SkippedRound):

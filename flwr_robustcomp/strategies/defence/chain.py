@@ -12,7 +12,6 @@ from typing import Any, Literal
 from flwr.app import RecordDict
 from torch import Tensor
 
-from flwr_robustcomp._internal.blas import one_blas_thread
 from flwr_robustcomp.compressors.by_array import has_ranges
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -241,7 +240,6 @@ class Defence:
         """Whether the chain clips norms, or did before the user's changes. Removing a stage must not change other settings."""
         return any(stage.limits_norms for stage in (*self.stages, *(self.unchanged_stages or ())))
 
-    @one_blas_thread()
     def run(
         self,
         round_: Round,

@@ -12,6 +12,7 @@ from flwr.serverapp import Grid
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.blas import one_blas_thread
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.bits.controller import BitController, BitRate, Observed, Signals, Step
@@ -238,7 +239,8 @@ class Server:
         tally = None if self.plan.private else monitor.deviation  # the deviation would reveal the mean without its noise
         groups = self.transport.receiver.expected.groups if self.plan.runs_own_code and not self.plan.private else ()
         runner = GroupedDefence(defence, groups) if groups and has_groups(groups, states) else defence
-        result = runner.run(round_, self.plan, states, moments, monitor.evidence, tally)
+        with one_blas_thread():
+            result = runner.run(round_, self.plan, states, moments, monitor.evidence, tally)
 
         self.stage_states = StageStates(result.states, round_.number, states)
         monitor.evidence = result.evidence
