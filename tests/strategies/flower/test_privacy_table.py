@@ -305,7 +305,8 @@ def _setting(choice):
 def _exists(choice, run):
     """Whether an allowed choice is a setting of this run at all."""
     if run.api == "old":
-        return choice not in ('downlink = "quantised"', 'downlink = "replica"')
+        ends_rounds = choice.startswith("arrivals.") and choice != "arrivals.memory_limit"
+        return not ends_rounds and choice not in ('downlink = "quantised"', 'downlink = "replica"')
     return not (run.column == AROUND and choice == "seed")
 
 
