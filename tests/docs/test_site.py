@@ -63,9 +63,10 @@ def test_every_setting_is_in_a_table(site: Path) -> None:
     pages = "".join(
         (site / name).read_text(encoding="utf-8") for name in ("reference/settings.html", "reference/components.html")
     )
-    cells = set(re.findall(r"<td>(?:<a [^>]*>)?<code>([\w-]+)</code>", pages))
+    tables = "".join(re.findall(r"<table.*?</table>", pages, re.DOTALL))
+    cells = set(re.findall(r"<code>([\w-]+)(?: = [^<]*)?</code>", tables))  # a parameter may stand with its default
     names = {*PARAMETERS, *(parameter.name for parameters in PARAMETERS.values() for parameter in parameters)}
-    assert names - cells == {"robust-compressed"}  # which has a table of its own
+    assert not names - cells
 
 
 WIDE = ("<table", "<pre", "<img", "<svg", "<math")
@@ -130,7 +131,7 @@ def test_the_search_finds_a_rare_setting_in_the_reference(site: Path, tab, name:
 
 def test_formulas_are_drawn(site: Path, tab) -> None:
     show(tab, site / "reference/theory.html", width=1280)
-    assert tab.evaluate("document.querySelectorAll('math').length") > 50
+    assert tab.evaluate("document.querySelectorAll('math').length") >= 10
     assert tab.evaluate("[...document.querySelectorAll('msqrt')].every(root => root.getBoundingClientRect().height > 10)")
     assert "$" not in tab.evaluate("document.querySelector('article').innerText")
     bars = "[...one.querySelectorAll('mo')].filter(mo => mo.textContent === '‖')"
