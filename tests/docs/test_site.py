@@ -131,7 +131,8 @@ def test_the_search_finds_a_rare_setting_in_the_reference(site: Path, tab, name:
 
 def test_formulas_are_drawn(site: Path, tab) -> None:
     show(tab, site / "reference/theory.html", width=1280)
-    assert tab.evaluate("document.querySelectorAll('math').length") >= 10
+    source = (Path(__file__).parents[2] / "docs/reference/theory.md").read_text(encoding="utf-8")
+    assert tab.evaluate("document.querySelectorAll('math').length") == len(re.findall(r"\$+[^$]+\$+", source)) > 0
     assert tab.evaluate("[...document.querySelectorAll('msqrt')].every(root => root.getBoundingClientRect().height > 10)")
     assert "$" not in tab.evaluate("document.querySelector('article').innerText")
     bars = "[...one.querySelectorAll('mo')].filter(mo => mo.textContent === '‖')"

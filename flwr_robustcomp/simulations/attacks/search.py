@@ -109,6 +109,8 @@ LENGTH_SCREEN = 5.0
 
 _DOUBLINGS = 24
 _NEAR = 8
+"""Each of so many halvings of the first scale is tried, before the search jumps to the smallest."""
+
 _BISECTIONS = 5
 """Bisection steps in the search for the strongest undetected attack; five find its scale within a factor of 2^(1/32)."""
 

@@ -305,8 +305,7 @@ def _setting(choice):
 def _exists(choice, run):
     """Whether an allowed choice is a setting of this run at all."""
     if run.api == "old":
-        ends_rounds = choice.startswith("arrivals.") and choice != "arrivals.memory_limit"
-        return not ends_rounds and choice not in ('downlink = "quantised"', 'downlink = "replica"')
+        return choice not in ('downlink = "quantised"', 'downlink = "replica"')
     return not (run.column == AROUND and choice == "seed")
 
 
@@ -315,6 +314,8 @@ def _exists(choice, run):
 def test_settings(run, choice):
     settings, options = _setting(choice)
     allowed = verdict("setting", choice, run.column)
+    if run.api == "old" and choice.startswith("arrivals.") and choice != "arrivals.memory_limit":
+        allowed = False  # that API's server ends the rounds, with or without a wrapper
     if not allowed or _exists(choice, run):
         replace(run, settings=settings, options=options).check(allowed, choice.split(" = ")[0])
 
