@@ -95,7 +95,7 @@ def _roster_warning(section: Section) -> list[str]:
 
 def _deployment_in_words(section: Section, run: Run, state: RunState) -> str:
     """Describe how a deployment stands, its last measured metric, and the node whose updates were excluded most often."""
-    left_out = "No update was left out."
+    left_out = "The defence dropped no update."
     if most := most_left_out(run):
         node, rounds = most[0]
         who = f"Node {node} was" if [row[1] for row in most].count(rounds) == 1 else f"Node {node} and others were"
