@@ -18,8 +18,8 @@ from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values, narrowed, rounded
 from flwr_robustcomp.compressors.coding.zeros import write_zeros
 from flwr_robustcomp.compressors.packing.exact import (
+    fragility,
     has_scattered_zeros,
-    is_fragile,
     is_non_negative,
     replaced_arrays,
     same_values,
@@ -124,7 +124,7 @@ class Trained:
         slots = self.exchange.layout.compressed
         moved = self.moved
         shapes = {slot.name: slot.sides for slot in slots}
-        uncompressed = unquantised_arrays(shapes, moved, lambda name: is_fragile(*self._values(moved[name]), bits))
+        uncompressed = unquantised_arrays(shapes, moved, lambda name: fragility(*self._values(moved[name]), bits))
         return uncompressed | replaced_arrays(self._moved_and_large())
 
     def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:

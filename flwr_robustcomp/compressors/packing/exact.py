@@ -20,6 +20,7 @@ import math
 import re
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from enum import IntEnum
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
@@ -37,10 +38,11 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 __all__ = [
+    "Fragility",
     "can_fold_model",
+    "fragility",
     "has_scattered_zeros",
     "is_decaying",
-    "is_fragile",
     "is_mask",
     "is_non_negative",
     "is_replaced",
@@ -207,6 +209,12 @@ _LINE_SAMPLE = 32
 _SMALL_LINE = 1 / 8
 """A line is in smaller units if it is below this share of the median line. Trained layers seldom have such lines."""
 
+_DEAD_LINE = 1e-20
+"""Below this share of the median line, a line's input has underflowed. No choice of units gives that, not even nanoseconds."""
+
+_SMALL_STEP = 1 / 2
+"""If a line's steps, apart from any decay, are above this share of the noise, training shakes it about as much as rounding."""
+
 _NEAR_NOISE = 4.0
 """The noise is small beside a line that is this many times as large."""
 
@@ -219,9 +227,20 @@ _TRAINING = 1 / 4
 _GROWING = 1.25
 """A line that a round enlarges by this factor is outgrowing the noise."""
 
-
 _SHRINKING = 0.7
-"""A line that a round shrinks by this factor is shedding the noise."""
+"""A line that a round shrinks by this factor is shedding the noise, if it is then below `_MOSTLY_NOISE` times that."""
+
+_MOSTLY_NOISE = 2.0
+
+
+class Fragility(IntEnum):
+    """What quantisation noise could ruin in an array. Only `NONE` is false."""
+
+    NONE = 0
+    LINE = 1
+    """A row or a column. That says nothing of other arrays."""
+    ENTRIES = 2
+    """Entries all over the array, such as variances. Arrays of the same shape may be divided by those."""
 
 
 def is_small_model(shapes: Iterable[Sequence[int]]) -> bool:
@@ -247,8 +266,8 @@ def _sampled(before: npt.NDArray[Any], after: npt.NDArray[Any], most: int | None
     return np.array([before.take(places), after.take(places)], np.float64)
 
 
-def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2) -> bool:
-    """Whether the noise of quantising the update from ``before`` to ``after`` to so many ``bits`` could ruin the array.
+def fragility(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2) -> Fragility:
+    """Return what the noise of quantising the update from ``before`` to ``after`` to so many ``bits`` could ruin.
 
     An array is fragile if all entries have one sign, like variances, counts and log-probabilities. It is also fragile if the
     noise would drown too many of its entries, in any of these ways:
@@ -263,19 +282,21 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2)
     `compressors.arraywise.folding` limits it.
     """
     if is_non_negative(after) or (max(after.flat[:16].tolist()) <= 0 and after.max() <= 0):
-        return True
+        return Fragility.ENTRIES
     if before is after:  # no update, and so no noise
-        return False
+        return Fragility.NONE
     old, new = _sampled(before, after)
     noise = _noise(old, new, bits)
     if _drowns_entries(old, new, noise) or _decays(old, new, noise):
-        return True
+        return Fragility.ENTRIES
     if after.ndim < 2 or not old.any():  # the first update of a low rank has small lines by chance
-        return False
+        return Fragility.NONE
     rows_before = before.reshape(len(before), -1)
     rows_after = after.reshape(len(after), -1)
     update = noise / _NOISE[bits]
-    return _drowns_a_line(rows_before, rows_after, noise, update) or _drowns_a_line(rows_before.T, rows_after.T, noise, update)
+    if _drowns_a_line(rows_before, rows_after, noise, update) or _drowns_a_line(rows_before.T, rows_after.T, noise, update):
+        return Fragility.LINE
+    return Fragility.NONE
 
 
 def _drowns_entries(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], noise: float) -> bool:
@@ -293,7 +314,7 @@ def _drowns_a_line(before: npt.NDArray[Any], after: npt.NDArray[Any], noise: flo
     """Whether ``noise`` would drown a row in small units. It and the ``update`` are root mean squares over the whole matrix.
 
     Such a row is far smaller than most, and near the noise. It also trains, whereas a dead channel only decays slowly. And it
-    does not outgrow the noise, as a new layer does: either its steps are below the noise, or training undoes the last one's.
+    does not outgrow the noise, as a new layer does: either its steps are well below that, or training undoes the last noise.
     """
     rows, width = after.shape
     if width < _SHORTEST_LINE or rows < 2:
@@ -304,16 +325,18 @@ def _drowns_a_line(before: npt.NDArray[Any], after: npt.NDArray[Any], noise: flo
     if not np.count_nonzero(sizes < min(_NEAR_NOISE * noise, _SMALL_LINE * sizes.max())):
         return False
     usual_size = np.median(sizes)
-    small = np.flatnonzero(sizes < min(_NEAR_NOISE * noise, _SMALL_LINE * usual_size))
+    small = np.flatnonzero((sizes < min(_NEAR_NOISE * noise, _SMALL_LINE * usual_size)) & (sizes > _DEAD_LINE * usual_size))
     sizes = sizes[small]
     new = new[small].astype(np.float64)
     old = before[small][:, columns].astype(np.float64)
 
     decayed = old * np.nan_to_num(np.vecdot(new, old) / np.vecdot(old, old))[:, None]
-    trains = _root_mean_squares(new - decayed) > _TRAINING * sizes * min(1.0, update / usual_size)
+    own_steps = _root_mean_squares(new - decayed)
+    trains = own_steps > _TRAINING * sizes * min(1.0, update / usual_size)
     growth = sizes / _root_mean_squares(old)
-    has_small_steps = (growth < _GROWING) & (_root_mean_squares(new - old) < noise)
-    stays_small = has_small_steps | (growth < _SHRINKING) | (sizes < _FAR_BELOW_NOISE * noise)
+    has_small_steps = (growth < _GROWING) & (own_steps < _SMALL_STEP * noise)
+    sheds_noise = (growth < _SHRINKING) & (sizes < _MOSTLY_NOISE * noise)
+    stays_small = has_small_steps | sheds_noise | (sizes < _FAR_BELOW_NOISE * noise)
     return bool(((trains | (growth < _DECAY)) & stays_small).any())
 
 
@@ -419,19 +442,20 @@ def size_beyond(sizes: Collection[int], share: float) -> float:
 
 
 def unquantised_arrays(
-    shapes: Mapping[str, tuple[int, ...]], moved: Collection[str], fragile: Callable[[str], bool]
+    shapes: Mapping[str, tuple[int, ...]], moved: Collection[str], fragile: Callable[[str], Fragility]
 ) -> set[str]:
     """Return the names of the arrays to send unquantised: small ones, and those that quantisation noise could ruin.
 
     In a small model, all arrays qualify. Otherwise the smallest do, up to 1/256 of the entries of the changed (``moved``)
     arrays. These tend to be the first and last layers, which quantisation harms most.
 
-    ``fragile`` tells by name whether noise could ruin a changed array, such as a variance. All arrays of the same shape then
-    qualify too. That protects arrays that are divided by a variance, such as Adam's first moment or a mean.
+    ``fragile`` tells by name what noise could ruin in a changed array. If that is more than a line, all arrays of the same
+    shape qualify too. That protects those that are divided by a variance, such as Adam's first moment or a mean.
     """
     if is_small_model(shapes.values()):
         return set(shapes)
     sizes = {name: math.prod(shape) for name, shape in shapes.items()}
     large = size_beyond([sizes[name] for name in moved if sizes[name] > SMALL_ARRAY], 1 / 256)
-    fragile_shapes = {shapes[name] for name in moved if sizes[name] >= large and fragile(name)}
-    return {name for name, shape in shapes.items() if sizes[name] < large or shape in fragile_shapes}
+    verdicts = {name: fragile(name) for name in moved if sizes[name] >= large}
+    fragile_shapes = {shapes[name] for name, verdict in verdicts.items() if verdict is Fragility.ENTRIES}
+    return {name for name, shape in shapes.items() if sizes[name] < large or shape in fragile_shapes or verdicts.get(name)}

@@ -22,7 +22,7 @@ from flwr_robustcomp.compressors.base import Composed
 from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.compressors.coding.masks import Doubles
 from flwr_robustcomp.compressors.ops.norms import squares
-from flwr_robustcomp.compressors.packing.exact import unquantised_arrays
+from flwr_robustcomp.compressors.packing.exact import Fragility, unquantised_arrays
 from flwr_robustcomp.compressors.packing.layout import (
     DEFAULT_UNCOMPRESSED,
     Layout,
@@ -262,7 +262,7 @@ class Packing:
         if not isinstance(self.compressor, Arraywise):
             return False
         shapes = {slot.name: slot.sides for slot in Layout.of(model, self.uncompressed).compressed}
-        return unquantised_arrays(shapes, shapes, lambda name: False) == shapes.keys()
+        return unquantised_arrays(shapes, shapes, lambda _: Fragility.NONE) == shapes.keys()
 
     def __str__(self) -> str:
         return f"{self.compressor} (per {self.granularity})"

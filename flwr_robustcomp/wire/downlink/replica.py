@@ -33,8 +33,9 @@ from flwr_robustcomp.compressors.coding.values import (
 )
 from flwr_robustcomp.compressors.coding.zeros import read_zeros, write_zeros
 from flwr_robustcomp.compressors.packing.exact import (
+    Fragility,
+    fragility,
     has_scattered_zeros,
-    is_fragile,
     is_mask,
     same_values,
     statistics_of,
@@ -337,12 +338,17 @@ def lossy_arrays(
     """
     shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if _is_compressible(tensor)}
 
-    def fragile(name: str) -> bool:  # a layer that begins at zero says nothing of the others of its shape
+    def fragile(name: str) -> Fragility:
+        if name in decaying:
+            return Fragility.ENTRIES
         before, after = replica.values[name], _kept(model[name])
-        return name in decaying or (is_fragile(before, after, bits) and bool(before.any() or after.any()))
+        verdict = fragility(before, after, bits)
+        if verdict and not (before.any() or after.any()):  # a layer that begins at zero says nothing of others of its shape
+            return Fragility.NONE
+        return verdict
 
     moved = shapes.keys() - resting
-    large = moved - unquantised_arrays(shapes, moved, lambda _: False)
+    large = moved - unquantised_arrays(shapes, moved, lambda _: Fragility.NONE)
     if not large:
         return []
     verdicts = each_array(fragile, {name: model[name] for name in shapes if name in large})

@@ -21,7 +21,15 @@ from flwr_robustcomp import (
     wire,
 )
 from flwr_robustcomp.clients import ClientMomentum
-from flwr_robustcomp.compressors.packing.exact import _NOISE, is_fragile, is_mask, possible_statistics, statistics_of
+from flwr_robustcomp.compressors.packing.exact import (
+    _NOISE,
+    Fragility,
+    fragility,
+    is_mask,
+    possible_statistics,
+    statistics_of,
+    unquantised_arrays,
+)
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import ByzEF21
 from tests.support.effort import effort
@@ -196,7 +204,7 @@ def test_moving_sums_are_fragile_while_the_idle_ones_are_still_as_large_as_the_n
         level = _NOISE[bits] * np.sqrt(1 - idle_share)
         before = np.where(idle, level, 5) * normal(seed, 0)
         after = np.where(idle, factor * before, before + normal(seed, 1))
-        assert is_fragile(before, after, bits)
+        assert fragility(before, after, bits)
 
 
 @pytest.mark.parametrize(("size", "fragile_at"), [(0.02, BITS), (0.13, [1, 2, 3]), (0.27, [1, 2]), (0.5, [1]), (1, [])])
@@ -204,11 +212,11 @@ def test_huge_rows_drown_the_other_entries_at_the_bits_whose_noise_exceeds_these
     huge = np.arange(SHAPE[0])[:, None] % 64 == 0
     before = size * np.sign(normal(0))
     after = before + np.where(huge, 8 * np.sign(normal(1)), 0.001)  # the root mean square is 1
-    assert [bits for bits in BITS if is_fragile(before, after, bits)] == fragile_at
+    assert [bits for bits in BITS if fragility(before, after, bits)] == fragile_at
 
 
 def test_a_minority_far_below_the_noise_is_enough():
-    assert is_fragile(0 * normal(0), np.where(rows(0.35, 0), 1e-3, 1) * normal(0))
+    assert fragility(0 * normal(0), np.where(rows(0.35, 0), 1e-3, 1) * normal(0))
 
 
 ORDINARY = {
@@ -226,7 +234,7 @@ ORDINARY = {
 @pytest.mark.parametrize("kind", ORDINARY)
 def test_ordinary_weights_are_not_fragile(kind, bits):
     for seed in SEEDS:
-        assert not is_fragile(*ORDINARY[kind](normal(seed, 0), normal(seed, 1), rows(0.3, seed)), bits)
+        assert not fragility(*ORDINARY[kind](normal(seed, 0), normal(seed, 1), rows(0.3, seed)), bits)
 
 
 @pytest.mark.parametrize("bits", BITS)
@@ -234,15 +242,42 @@ def test_the_noise_in_the_zeros_of_a_pruned_model_does_not_make_it_fragile(bits)
     kept = rows(0.2, 0)
     level = _NOISE[bits] * np.sqrt(kept.mean()) / 2  # of a mean over four nodes
     before = np.where(kept, 1, level) * normal(0)
-    assert not is_fragile(before, kept * (before + normal(1)), bits)
+    assert not fragility(before, kept * (before + normal(1)), bits)
 
 
 def test_huge_rows_also_drown_entries_that_are_noise_already():
     huge = np.arange(SHAPE[0])[:, None] % 64 == 0
-    assert is_fragile(0.2 * normal(0), np.where(huge, 8, 0.2) * normal(1))
+    assert fragility(0.2 * normal(0), np.where(huge, 8, 0.2) * normal(1))
 
 
 @pytest.mark.parametrize("bits", [2, 3, 4])
 def test_a_low_rank_update_from_zero_is_not_fragile(bits):
     update = np.outer(noise(0, shape=(96,)), noise(1, shape=(96,)))
-    assert not is_fragile(0 * update, update, bits)
+    assert not fragility(0 * update, update, bits)
+
+
+def with_a_small_column(size, step, seed):
+    """Return a matrix before and after a round, with one column whose size and step are multiples of the noise of two bits."""
+    before, steps = 10 * normal(seed, 0), normal(seed, 1)
+    before[:, 3] *= size * _NOISE[2] / 10
+    steps[:, 3] *= step * _NOISE[2]
+    return before, before + steps
+
+
+@pytest.mark.parametrize(
+    ("size", "step", "verdict"),
+    [
+        pytest.param(1, 0.1, Fragility.LINE, id="small units"),
+        pytest.param(1e-16, 1e-17, Fragility.LINE, id="nanoseconds"),
+        pytest.param(1e-25, 1e-25, Fragility.NONE, id="an input that has underflowed"),
+        pytest.param(2.5, 0.8, Fragility.NONE, id="shaken by training"),
+    ],
+)
+def test_a_small_column_is_fragile_only_if_rounding_would_matter_to_it(size, step, verdict):
+    assert {fragility(*with_a_small_column(size, step, seed)) for seed in range(3)} == {verdict}
+
+
+@pytest.mark.parametrize(("verdict", "exact"), [(Fragility.NONE, ""), (Fragility.LINE, "a"), (Fragility.ENTRIES, "ab")])
+def test_a_small_line_costs_only_its_own_array(verdict, exact):
+    shapes = {"a": (128, 128), "b": (128, 128), "c": (64, 256)}
+    assert unquantised_arrays(shapes, shapes, lambda name: verdict if name == "a" else Fragility.NONE) == set(exact)
