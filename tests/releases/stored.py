@@ -9,6 +9,7 @@ import contextlib
 import importlib.util
 import json
 import re
+import shutil
 import sys
 import tomllib
 from pathlib import Path
@@ -271,7 +272,8 @@ def write(checkout):
     arguments = "robustcomp compare suite.toml --jobs 1 --out comparison".split()
     with mock.patch.object(sys, "argv", arguments), mock.patch("platform.platform", str), contextlib.suppress(SystemExit):
         main()
-    Path("comparison/suite.png").unlink()
+    Path("comparison/report.html").unlink()  # `report` makes these again
+    shutil.rmtree("comparison/tables-and-figures")
 
     if importlib.util.find_spec("flwr_robustcomp.observers"):  # deployment records and state folders came together
         from flwr_robustcomp.observers import Recorder
