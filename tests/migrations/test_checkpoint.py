@@ -13,7 +13,7 @@ from flwr_robustcomp.checkpoints.records import rebuild
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, read_snapshot
 from flwr_robustcomp.migrations.checkpoint import upgrade_checkpoint
 from tests.releases import entries
-from tests.releases.conftest import RELEASES, V2_TRIAL, V3, V5, V8, since, unpack
+from tests.releases.conftest import RELEASES, V2_TRIAL, V3, V5, V8, V10, since, unpack
 
 CONVERTED = {
     r"strategy/robustcomp\.(chain|combining|offers)/.*": "today's stages, compressor and the app's own rule take over",
@@ -129,7 +129,7 @@ def test_the_log_names_todays_stages_once(tmp_path, caplog):
 
 
 def test_a_finished_run_of_an_earlier_release_is_still_refused_under_another_trim(tmp_path):
-    unpack(RELEASES[-1], "entries", tmp_path)
+    unpack(V10, "entries", tmp_path)
     strategy = entries.build("fed-avg", entries.SMALL)
     strategy.defence.trim = 3
     with pytest.raises(ConfigurationError, match=r"strategy\.trim"):
@@ -177,7 +177,7 @@ def test_a_strict_run_stays_so(frozen, strict):
 
 
 def test_another_optimiser_is_refused_although_the_checkpoint_does_not_name_the_apps(tmp_path):
-    unpack(RELEASES[-1], "entries", tmp_path)
+    unpack(V10, "entries", tmp_path)
     with pytest.raises(ConfigurationError, match=r"strategy was different.*accept=\['strategy'\]"):
         resume(tmp_path / "fed-yogi", "fed-avg-m", entries.ROUNDS)
     accepting = Checkpointed(entries.build("fed-avg-m", entries.SMALL), tmp_path / "fed-yogi", accept=["strategy"])

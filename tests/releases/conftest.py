@@ -15,10 +15,10 @@ from tests.support.effort import EXHAUSTIVE
 
 HERE = Path(__file__).parent
 RELEASES = (HERE / "releases.txt").read_text().split()
-V1, V2, V2_TRIAL, V3, V4, V5, V6, V7, V8, V9 = RELEASES[:10]
-"""0.1.0 to 0.9.0. Two releases call themselves 0.2.0, and the later one has `robustcomp trial`."""
+V1, V2, V2_TRIAL, V3, V4, V5, V6, V7, V8, V9, V10 = RELEASES[:11]
+"""0.1.0 to 0.10.0. Two releases call themselves 0.2.0, and the later one has `robustcomp trial`."""
 
-PEERS = RELEASES[10:]
+PEERS = RELEASES[RELEASES.index(V10) :]
 """The releases that train with today's code: those from 0.10.0 on."""
 
 BESIDE = [pytest.mark.processes, pytest.mark.xdist_group("releases")]

@@ -1,4 +1,4 @@
-"""A method that a subclass may override is still called as the latest release called it."""
+"""A method that a subclass may override is still called as 0.10.0 and later releases called it."""
 
 import itertools
 import json
@@ -9,14 +9,12 @@ import pytest
 
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from tests.releases import objects, stored, surface
-from tests.releases.conftest import RELEASES
+from tests.releases.conftest import PEERS
 
 HERE = Path(__file__).parent
 
-LATEST = RELEASES[-1]
-
 GONE = (".sparing", ".requantised", ".writer_of", ".conclude", ".handed", ".remember", ".check_shapes", "Sign.check_shape")
-"""Methods outside the manual that the latest release still called. For the signs, only `check_shapes` led to `check_shape`."""
+"""Methods outside the manual that 0.10.0 still called. For the signs, only `check_shapes` led to `check_shape`."""
 
 BYPASSED = ("Arraywise.accumulate", "L1Sign.accumulate", "L1Sign.columns")
 """A rule other than the plain mean gets decoded updates once arrays are clipped, and these tests subclass the mean too."""
@@ -58,16 +56,17 @@ def test_each_kind_of_unfit_call_is_noticed(released, current):
     assert list(unfit_calls(released.split(", "), current.split(", "))) == ["b"]
 
 
-def test_every_method_serves_its_released_overrides():
+@pytest.mark.parametrize("peer", PEERS)
+def test_every_method_serves_its_released_overrides(peer):
     unfit = {}
-    for path, owner, name, before in released_methods(LATEST):
+    for path, owner, name, before in released_methods(peer):
         if hasattr(owner, name):  # test_released_surface.py notices those that are gone
             unfit[f"{path}.{name}"] = sorted(unfit_calls(before, surface.parameters(getattr(owner, name))))
     assert {path: names for path, names in unfit.items() if names} == {}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kept", [LATEST], indirect=True)
+@pytest.mark.parametrize("kept", PEERS, indirect=True)
 def test_the_overrides_that_the_release_called_are_still_called(kept):
     lost, seen = set(), set()
     for name, called in kept.overrides.items():
@@ -78,7 +77,7 @@ def test_the_overrides_that_the_release_called_are_still_called(kept):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [LATEST], indirect=True)
+@pytest.mark.parametrize("release", PEERS, indirect=True)
 def test_the_extensions_in_the_releases_manual_give_its_curves(release, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     for module in tmp_path.glob("*.py"):  # modules and scenarios are cached by name

@@ -1,13 +1,13 @@
-"""Programs that follow the latest release's manual find its names, parameters, flags, settings and routes."""
+"""Programs that follow the manual of 0.10.0 or a later release find its names, parameters, flags, settings and routes."""
 
 import re
 
 import pytest
 
 from tests.releases import surface
-from tests.releases.conftest import HERE, RELEASES
+from tests.releases.conftest import HERE, PEERS, V10
 
-CHANGED = (
+_SINCE_0_10 = (
     # Members and parameters that only served older programs
     r"attributes \.:ByzFL (centre|step) ",
     r"attributes \.:CompressionMod (compressor|granularity) ",
@@ -31,14 +31,18 @@ CHANGED = (
     r"call \S+ the default of pattern is 'contrast'",
     r"call \.strategies:RobustLearningRate the default of threshold ",
 )
-"""The breaks since the latest release. docs/guide/upgrade.md has a step for each that the manual showed."""
+
+CHANGED = {V10: _SINCE_0_10}
+"""The breaks since each release. docs/guide/upgrade.md has a step for each that the manual showed."""
 
 
 @pytest.mark.slow
-def test_the_surface_of_the_latest_release_still_resolves():
-    breaks = surface.breaks((HERE / RELEASES[-1] / "documented.txt").read_text("utf-8"))
-    assert not "\n".join(line for line in breaks if not any(re.match(pattern, line) for pattern in CHANGED))
-    assert [pattern for pattern in CHANGED if not any(re.match(pattern, line) for line in breaks)] == []
+@pytest.mark.parametrize("release", PEERS)
+def test_the_surface_of_a_release_still_resolves(release):
+    breaks = surface.breaks((HERE / release / "documented.txt").read_text("utf-8"))
+    changed = CHANGED.get(release, ())
+    assert not "\n".join(line for line in breaks if not any(re.match(pattern, line) for pattern in changed))
+    assert [pattern for pattern in changed if not any(re.match(pattern, line) for line in breaks)] == []
 
 
 @pytest.mark.parametrize(

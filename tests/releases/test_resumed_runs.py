@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from tests.releases import stored, uneven
-from tests.releases.conftest import BESIDE, PEERS, V2, V2_TRIAL, V3, V4, V5, V6, V9
+from tests.releases.conftest import BESIDE, PEERS, V2, V2_TRIAL, V3, V4, V5, V6, V9, V10
 
 pytestmark = BESIDE
 
@@ -58,7 +58,6 @@ def test_a_checkpoint_ends_at_or_near_the_releases_model_even_if_it_stops_again(
     assert found < (SAME if name in PEERS or RECIPE in lines else NEAR)
 
 
-@pytest.mark.parametrize("name", PEERS)
-def test_the_upgrade_step_keeps_the_filters_before_a_rule(running, name):
-    former = then(running(name), [MEDIAN])
+def test_the_upgrade_step_keeps_the_filters_before_a_rule(running):
+    former = then(running(V10), [MEDIAN])
     assert distance(now([MEDIAN, RECIPE]), former) < SAME < distance(now([MEDIAN]), former)
