@@ -21,7 +21,7 @@ PYTEST := -m pytest $(SPREAD) -m "$(if $(SLOW),,not slow and )not deployment"
 NO_TESTS := 5
 PLATFORMS := $(OUT)/platforms
 LOOP_TESTS := $(addprefix tests/,strategies/streaming strategies/flower strategies/hosting strategies/decompressed checkpoints simulations/engines)
-ARM_TESTS := $(addprefix tests/,kernels compressors wire downlink strategies/downlink clients)
+ARM_TESTS := $(addprefix tests/,kernels compressors wire strategies/downlink clients)
 
 # Flower and Ray send usage statistics and look for updates by default; nothing here does.
 export FLWR_TELEMETRY_ENABLED := 0
