@@ -103,6 +103,7 @@ def test_a_row_without_its_feature_fails_even_if_both_versions_agree(monkeypatch
     assert not report(harmless, harmless)
 
 
+@pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
 def test_an_unknown_version_is_refused(capsys):
     assert main(["no-such-commit", "no-such-commit"]) == 2
     assert "no-such-commit" in capsys.readouterr().err

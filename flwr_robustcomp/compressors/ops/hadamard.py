@@ -126,6 +126,7 @@ def unrotate(
     return x
 
 
+@np.errstate(over="ignore", invalid="ignore")  # as silent as the kernels; callers refuse what is not finite
 def hadamard(rows: Floats) -> Floats:
     """Return the normalised Walsh-Hadamard transform H x / sqrt(B) of each row, shape (n, B), B a power of two.
 

@@ -43,6 +43,7 @@ def test_a_record_that_begins_anew_is_read_anew(tmp_path: Path) -> None:
     for t in range(1, 6):
         recorder(RoundReport(t))
     watched = Watched(tmp_path)
+    del recorder  # Windows cannot delete its open lock
     for file in tmp_path.iterdir():
         file.unlink()
     Recorder(tmp_path, name="second")(RoundReport(1))
