@@ -128,8 +128,9 @@ def test_the_log_names_todays_stages_once(tmp_path, caplog):
     assert re.search(r"length-clipping\S* \(now 'norm-limit", caplog.text)
 
 
-def test_a_finished_run_of_an_earlier_release_is_still_refused_under_another_trim(tmp_path):
-    unpack(V10, "entries", tmp_path)
+@pytest.mark.parametrize("release", since(V10))
+def test_a_finished_run_of_an_earlier_release_is_still_refused_under_another_trim(tmp_path, release):
+    unpack(release, "entries", tmp_path)
     strategy = entries.build("fed-avg", entries.SMALL)
     strategy.defence.trim = 3
     with pytest.raises(ConfigurationError, match=r"strategy\.trim"):

@@ -204,7 +204,7 @@ def test_moving_sums_are_fragile_while_the_idle_ones_are_still_as_large_as_the_n
         level = _NOISE[bits] * np.sqrt(1 - idle_share)
         before = np.where(idle, level, 5) * normal(seed, 0)
         after = np.where(idle, factor * before, before + normal(seed, 1))
-        assert fragility(before, after, bits)
+        assert fragility(before, after, bits) is Fragility.ENTRIES
 
 
 @pytest.mark.parametrize(("size", "fragile_at"), [(0.02, BITS), (0.13, [1, 2, 3]), (0.27, [1, 2]), (0.5, [1]), (1, [])])
@@ -216,7 +216,7 @@ def test_huge_rows_drown_the_other_entries_at_the_bits_whose_noise_exceeds_these
 
 
 def test_a_minority_far_below_the_noise_is_enough():
-    assert fragility(0 * normal(0), np.where(rows(0.35, 0), 1e-3, 1) * normal(0))
+    assert fragility(0 * normal(0), np.where(rows(0.35, 0), 1e-3, 1) * normal(0)) is Fragility.ENTRIES
 
 
 ORDINARY = {
@@ -247,7 +247,7 @@ def test_the_noise_in_the_zeros_of_a_pruned_model_does_not_make_it_fragile(bits)
 
 def test_huge_rows_also_drown_entries_that_are_noise_already():
     huge = np.arange(SHAPE[0])[:, None] % 64 == 0
-    assert fragility(0.2 * normal(0), np.where(huge, 8, 0.2) * normal(1))
+    assert fragility(0.2 * normal(0), np.where(huge, 8, 0.2) * normal(1)) is Fragility.ENTRIES
 
 
 @pytest.mark.parametrize("bits", [2, 3, 4])
