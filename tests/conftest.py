@@ -1,4 +1,4 @@
-"""What every test runs under: no telemetry, no network, a home of its own, one thread."""
+"""What every test runs under: no telemetry, no network, a home of its own, one thread, seeded draws."""
 
 from __future__ import annotations
 
@@ -42,6 +42,7 @@ from flwr_robustcomp._internal.local_ray import local_ray_environment  # noqa: E
 # Some tests start or join a Ray without the package. test_local_ray.py checks the package's own start without these variables.
 os.environ.update(local_ray_environment(Path(_home.name)))
 
+from flwr_robustcomp.randomness import seed_globals  # noqa: E402
 from flwr_robustcomp.wire.flower import assume_identity  # noqa: E402
 from tests.support.command_line import Main, caller  # noqa: E402
 from tests.support.effort import effort  # noqa: E402
@@ -134,6 +135,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     yield
     if config.getoption("loadgroup", False):
         items.sort(key=lambda item: not item.get_closest_marker("processes"))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    """Seed the global generators before each test and its fixtures, because Flower samples nodes with them."""
+    seed_globals(0, "start of a test")
 
 
 @pytest.hookimpl(tryfirst=True)
