@@ -250,4 +250,5 @@ def packed_update(arrays: ArrayRecord, names: Sequence[str], layout: Layout) -> 
         packed.append(
             (reader, payload if reader.plain is None or is_instance(compressor, "NonZeros") else reader.adopted(payload))
         )
-    return torch.cat([c.decompress(p).reshape(-1).to(working_dtype(p.dtype)) for c, p in packed]), packed
+    parts = [c.decompress(p).reshape(-1).to(working_dtype(p.dtype)) for c, p in packed]
+    return parts[0] if len(parts) == 1 else torch.cat(parts), packed

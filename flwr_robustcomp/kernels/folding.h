@@ -9,6 +9,11 @@ static inline __attribute__((always_inline)) void NAME(add_signed)(REAL *to, con
   for (size_t j = vectors * NAME(LANES); j < count; j++) to[j] = (adds ? to[j] : 0) + from[j] * (REAL)(2 * (int)(signs >> j & 1) - 1);
 }
 
+/* Asks the caches for as many entries further on, so that the wait for memory overlaps with the arithmetic. */
+static inline __attribute__((always_inline)) void NAME(prefetch)(const REAL *x, size_t count) {
+  for (size_t at = 0; at < count * sizeof *x; at += 64) __builtin_prefetch((const void *)((uintptr_t)x + 2048 + at));
+}
+
 /* One row of add_folded. Its signs begin at a word, and its first run has a turn. The usual lengths of a run are unrolled. */
 static inline __attribute__((always_inline)) void NAME(fold_row)(REAL *x, REAL *y, const uint64_t *draws, size_t lifetime, size_t width,
                                                                  size_t folded_width, size_t word, size_t turn, int way) {
@@ -20,7 +25,9 @@ static inline __attribute__((always_inline)) void NAME(fold_row)(REAL *x, REAL *
       const uint64_t signs = signs_at(word + run, drawn[0]) ^ -(drawn[1] >> number & 1);
       REAL *entries = x + strip + 64 * run, *folded = y + 64 * run;
       const size_t left = length - 64 * run;
-#define ADD(count) NAME(add_signed)(way == FOLD ? folded : entries, way == FOLD ? entries : folded, count, signs, way != WRITE_UNFOLDED)
+#define ADD(count) \
+  NAME(prefetch)(entries, count), \
+  NAME(add_signed)(way == FOLD ? folded : entries, way == FOLD ? entries : folded, count, signs, way != WRITE_UNFOLDED)
       if (left >= 64) ADD(64);
       else if (left == 32) ADD(32);
       else if (left == 16) ADD(16);
@@ -35,11 +42,13 @@ static inline __attribute__((always_inline)) void NAME(fold_row)(REAL *x, REAL *
 RC_EXPORT void RC(NAME(add_folded))(REAL *x, REAL *y, const uint64_t *draws, size_t lifetime, size_t rows, size_t width,
                                     size_t folded_width, size_t way) {
   const size_t words = (folded_width + 63) / 64 * ((width + folded_width - 1) / folded_width);
-#define ROWS(way) \
+#define ROW(way, known) NAME(fold_row)(x + row * width, y + row * known, draws, lifetime, width, known, row * words, row, way)
+#define ROWS(way) /* short strips are mostly overhead, unless their width is a constant */ \
   for (size_t row = 0; row < rows; row++) \
-    NAME(fold_row)(x + row * width, y + row * folded_width, draws, lifetime, width, folded_width, row * words, row, way)
+    folded_width == 32 ? ROW(way, 32) : folded_width == 16 ? ROW(way, 16) : ROW(way, folded_width)
   if (way == FOLD) ROWS(FOLD);
   else if (way == ADD_UNFOLDED) ROWS(ADD_UNFOLDED);
   else ROWS(WRITE_UNFOLDED);
 #undef ROWS
+#undef ROW
 }

@@ -7,6 +7,7 @@ the first byte of every entry, then the second, and so on.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from enum import IntEnum
 
 import numpy as np
@@ -44,12 +45,21 @@ def nearest(values: Values, out: Values | None = None) -> Values:
         return values
     if out is None:
         out = np.empty(values.shape, values.dtype)
+    for (result,), band in zip(bands(out), _rounded_bands(values), strict=True):
+        result[:] = band
+    return out
+
+
+def _rounded_bands(values: Values) -> Iterator[Values]:
+    """Yield the `bands` of `nearest`."""
+    if dtype_name(values.dtype) == "bfloat16":
+        yield from (band for (band,) in bands(values))
+        return
     carry, mask = _rounding_of(values)
-    for band, result in bands(values, out):
+    for (band,) in bands(values):
         bits = _float_bits(band) + carry
         bits &= mask
-        result[:] = narrowed(bits.view(np.float32), dtype_name(out.dtype))
-    return out
+        yield narrowed(bits.view(np.float32), dtype_name(values.dtype))
 
 
 def _rounding_of(values: Values) -> tuple[int, int]:
@@ -75,7 +85,7 @@ def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
             bits = values.view(np.uint32)
             planes = [bits, bits >> 8, bits >> 16 & 1]
         else:
-            planes = [*_split(nearest(values))]
+            planes = [*_split(values)]
         coder = zlib_ng.compressobj(memLevel=9, strategy=zlib_ng.Z_HUFFMAN_ONLY)
         for plane in planes:  # each gets its own codes
             parts += [coder.compress(np.ascontiguousarray(plane, np.uint8).data), coder.flush(zlib_ng.Z_BLOCK)]
@@ -84,12 +94,12 @@ def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
 
 
 def _split(values: Values) -> Values:
-    """Return the two planes of rounded values: their exponents as float32, then their signs with their mantissas."""
+    """Return the two planes of the `nearest` values: their exponents as float32, then their signs with their mantissas."""
     planes = np.empty((2, values.size), np.uint8)
-    for band, exponents, rests in bands(values, *planes):
+    for (exponents, rests), band in zip(bands(*planes), _rounded_bands(values), strict=True):
         upper = (_float_bits(band) >> 16).astype(np.uint16)  # all that bfloat16 has
         exponents[:] = upper >> 7
-        rests[:] = upper >> 8 & 0x80 | upper & 0x7F
+        np.bitwise_or((upper >> 8).astype(np.uint8) & 0x80, upper.astype(np.uint8) & 0x7F, out=rests)
     return planes
 
 

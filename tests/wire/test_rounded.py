@@ -27,6 +27,14 @@ def test_one_entry_in_any_band_decides_that_all_keep_seven_bits(monkeypatch):
     assert (read(write(x, "float32")) == 1.015625).all()
 
 
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32", "float64"])
+def test_a_node_reads_what_the_server_rounds_to_in_every_band(dtype, monkeypatch):
+    monkeypatch.setattr(values, "BAND", 64)
+    rng = np.random.default_rng(0)
+    x = values.narrowed(rng.normal(size=(7, 100)) * 10.0 ** rng.integers(-8, 3, 100), dtype)
+    assert read(write(x, dtype)).tobytes() == nearest(x).tobytes()
+
+
 @pytest.mark.parametrize(
     ("kind", "old", "new"), [(Kind.VALUES, None, ROUNDED), (Kind.ROUND, X, ROUNDED), (Kind.REST, ROUNDED, X)]
 )

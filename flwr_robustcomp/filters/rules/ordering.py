@@ -27,16 +27,30 @@ def sorted_columns(values: Floats) -> Floats:
     """
     if len(values) > _FEW:
         return np.sort(values, axis=0)
-    rows = list(values.copy())
-    spare = np.empty_like(rows[0])
-    for i, j in _network(len(rows)):
-        np.fmin(rows[i], rows[j], out=spare)  # with `maximum`, this takes NaN for the largest value
-        np.maximum(rows[i], rows[j], out=rows[j])
-        rows[i], spare = spare, rows[i]
-    return np.stack(rows)
+    starts, steps = _schedule(len(values))
+    room = np.empty((len(values) + 1, values.shape[1]), values.dtype)
+    room[starts] = values
+    rows = list(room)
+    for first, second, spare in steps:
+        np.fmin(rows[first], rows[second], out=rows[spare])  # with `maximum`, this takes NaN for the largest value
+        np.maximum(rows[first], rows[second], out=rows[second])
+    return room[:-1]
 
 
 @functools.cache
+def _schedule(k: int) -> tuple[list[int], list[tuple[int, int, int]]]:
+    """Lay the network out in k + 1 rows: return where each value starts, and each comparator's two rows and the spare one.
+
+    A comparator writes its minimum to the spare row, which saves a copy. Tracing that from the end leaves the result in order.
+    """
+    places, spare = list(range(k)), k
+    steps = []
+    for i, j in reversed(_network(k)):
+        places[i], spare = spare, places[i]
+        steps.append((places[i], places[j], spare))
+    return places, steps[::-1]
+
+
 def _network(k: int) -> list[tuple[int, int]]:
     """Return the comparators of Batcher's merge exchange, which sort k values (Knuth, volume 3, algorithm 5.2.2M)."""
     powers = [1 << n for n in reversed(range((k - 1).bit_length()))]

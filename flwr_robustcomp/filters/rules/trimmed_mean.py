@@ -64,7 +64,10 @@ def trimmed_columns(values: Floats, cut: int) -> tuple[Floats, Mass]:
     """
     kept = sorted_columns(values)[cut:-cut] if cut else values
     means = kept.mean(axis=0, dtype=np.float64).astype(values.dtype)
-    survivors = values * ((values >= kept[0]) & (values <= kept[-1])) if cut else values
+    survivors = values
+    if cut:
+        survivors = ((values >= kept[0]) & (values <= kept[-1])).view(np.uint8).astype(values.dtype)  # bool casts slowly
+        survivors *= values
     return means, Mass(wide_magnitudes(values), wide_magnitudes(survivors))
 
 
@@ -81,7 +84,8 @@ def _combined(coefficients: Matrix, chosen: tuple[npt.NDArray[np.intp], Matrix] 
     if chosen is None:
         return np.asarray(coefficients.astype(block.dtype) @ block)
     rows = block[chosen[0]]
-    rows *= chosen[1][:, None].astype(block.dtype)
+    if (chosen[1] != 1).any():
+        rows *= chosen[1][:, None].astype(block.dtype)
     return rows
 
 

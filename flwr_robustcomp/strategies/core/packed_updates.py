@@ -181,16 +181,17 @@ def draw_blocks(shapes: Shapes, moving: npt.NDArray[np.bool_], size: int, rng: n
         width *= max(1, _ENTRIES // (m * MAX_BLOCK))
     strata = []
     for array in np.flatnonzero(moving).tolist():
-        ranges = []
+        body = int(blocks.bodies.lengths[array])
+        starts: list[int] = []
         for piece in blocks.pieces_of[array]:
             first = piece.coordinates.start - int(blocks.edges[array])
-            end = first + piece.size
-            ranges += [slice(start, min(start + width, end)) for start in range(first, end, width)]
-        if ranges:
-            drawn = np.sort(rng.permutation(len(ranges))[: math.ceil(share * len(ranges))])
-            strata.append(Stratum(array, [ranges[i] for i in drawn], len(ranges) / len(drawn)))
+            starts += range(first, first + piece.size, width)
+        if starts:
+            drawn = np.sort(rng.permutation(len(starts))[: math.ceil(share * len(starts))])
+            edges = [*starts, body]
+            strata.append(Stratum(array, [slice(edges[i], edges[i + 1]) for i in drawn], len(starts) / len(drawn)))
         if blocks.tails.lengths[array]:
-            strata.append(Stratum(array, [slice(int(blocks.bodies.lengths[array]), math.prod(shapes[array]))]))
+            strata.append(Stratum(array, [slice(body, math.prod(shapes[array]))]))
     return strata
 
 

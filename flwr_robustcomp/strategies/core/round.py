@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import itertools
 import math
 import operator
 from collections import Counter
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -151,8 +152,14 @@ class Round:
     @functools.cached_property
     def model_norm(self) -> float:
         """The l2 norm of the model's compressed arrays, without those that hold infinities, such as masks."""
-        array_norms = (vector_norm(self.model[slot.name], 2) for slot in self.layout.compressed)
-        return math.hypot(*filter(math.isfinite, array_norms))
+        return math.hypot(*self._model_array_norms())
+
+    def model_norm_exceeds(self, bound: float) -> bool:
+        """Whether `model_norm` is above a bound. It reads only as many arrays as it takes to tell."""
+        return any(norm > bound for norm in itertools.accumulate(self._model_array_norms(), math.hypot))
+
+    def _model_array_norms(self) -> Iterator[float]:
+        return filter(math.isfinite, (vector_norm(self.model[slot.name], 2) for slot in self.layout.compressed))
 
     @property
     def folding(self) -> Folding:

@@ -51,12 +51,16 @@ class AcceptedUpdates:
     @property
     def updates(self) -> list[Update]:
         """The updates to aggregate, in aggregation order."""
+        return self._by_node
+
+    @property
+    def _by_node(self) -> list[Update]:
         return self.validated.accepted
 
     @functools.cached_property
     def zeros(self) -> Zeros:
         """The zeros that the nodes have kept in their pruned arrays."""
-        return Zeros(self.updates, self.expected)
+        return Zeros(self._by_node, self.expected)
 
     def mean(self) -> NextModel:
         """Return the next model, computed from the compressed updates. Only the subclass `KeptUpdates` implements this."""
@@ -144,7 +148,11 @@ class KeptUpdates(AcceptedUpdates):
     @property
     def updates(self) -> list[Update]:
         """The kept updates, in an order that does not depend on node ids."""
-        return by_content([update for update in self.validated.accepted if update.node_id in self._kept])
+        return by_content(self._by_node)
+
+    @property
+    def _by_node(self) -> list[Update]:
+        return [update for update in self.validated.accepted if update.node_id in self._kept]
 
     @property
     def has_terms(self) -> bool:

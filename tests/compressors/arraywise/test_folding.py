@@ -84,7 +84,7 @@ def test_the_rows_have_signs_of_their_own_in_either_layout(shape, target):
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-@pytest.mark.parametrize("width", [64, 128, 256, 389])
+@pytest.mark.parametrize("width", [61, 64, 127, 128, 256, 389])
 def test_every_target_folds_and_unfolds_to_the_same_bits(width, dtype):
     folding = Folding(((33, width), (5,)), 1, Subspace(4, 3, by_array=(4, 1)))
     x = gaussian(width, 33 * width + 5).numpy().astype(dtype)

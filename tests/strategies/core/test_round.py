@@ -257,3 +257,15 @@ def test_an_update_whose_count_underflows_is_still_kept() -> None:
     ]
     strategy.aggregate_train(1, replies)
     assert len(strategy.reports[-1].kept) == 3 and not strategy.reports[-1].trimmed
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_models_norm_exceeds_the_bounds_below_it_and_leaves_out_masks(seed: int) -> None:
+    draws = torch.Generator().manual_seed(seed)
+    weights = {name: torch.randn(40, 30, generator=draws) * torch.rand((), generator=draws) for name in "abc"}
+    model = {"mask": torch.full((8, 8), -torch.inf), **weights}
+    strategy = NormThreshold(compressor=Identity(), **SAMPLING)
+    round_ = Round(1, strategy.packing, strategy.packing.layout(model), (), model, [], [], strategy.policy)
+    norm = float(torch.stack([*weights.values()]).double().norm())
+    assert round_.model_norm == pytest.approx(norm)
+    assert [round_.model_norm_exceeds(share * norm) for share in (0, 0.5, 0.999, 1.001)] == [True, True, True, False]

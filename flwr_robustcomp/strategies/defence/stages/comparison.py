@@ -299,7 +299,7 @@ def _with_settled(state: _Memory, survivors: Survivors, *, has_new_node: bool) -
         has_new_node = not state.spread.rounds
     if not (state.settled or has_new_node):
         return state
-    return state._replace(settled=bool(_median_norm(survivors) < _ADJUSTING * survivors.round_.model_norm))
+    return state._replace(settled=survivors.round_.model_norm_exceeds(_median_norm(survivors) / _ADJUSTING))
 
 
 def _median_norm(survivors: Survivors) -> float:
