@@ -283,13 +283,13 @@ class Compressor(ABC):
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
         """Return a view of the payloads for coordinate-wise aggregation. They must be of the same model and round."""
-        return Columns(payloads, payloads[0].size, self.decompress_rows)
+        return Columns(payloads, payloads[0].size, self.decompress_rows, reader=self.reader)
 
     def reader(self, payload: Payload) -> Reader | None:
         """Return a function that decodes a coordinate range, with time and memory independent of the vector's length.
 
         Its entries match `decode`, but need not be rounded to half precision. The default, None, means that only the whole
-        vector can be decoded. Coordinate clipping then keeps large decoded vectors in a temporary file.
+        vector can be decoded. Coordinate-wise clipping and rules then keep large decoded vectors in a temporary file.
         """
         return None
 

@@ -62,6 +62,26 @@ def test_a_range_has_the_bits_of_the_whole_vector(compressor, dtype):
             assert_reads(q, payload)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("dtype", "compressor"), in_turn([torch.float32, torch.float64, torch.bfloat16, torch.float16], OTHERS), ids=str
+)
+def test_the_columns_of_large_vectors_are_those_of_the_whole_ones(compressor, dtype, monkeypatch):
+    shape = SHAPES[0] if compressor.wants_matrices else (SIZES[0],)
+    view = compressor.columns([compressor.compress(update(seed, dtype)[: SIZES[0]].view(shape), rng()) for seed in range(3)])
+    ((_, whole),) = view.blocks()
+    monkeypatch.setattr(columns, "_BLOCK_BYTES", 3 * whole.itemsize * (columns.NARROWEST + 100))
+    assert torch.equal(torch.cat([block for _, block in view.blocks()], dim=1), whole)
+
+
+@pytest.mark.parametrize("q", [Identity(), QSGD()], ids=str)
+def test_columns_that_can_be_read_in_ranges_need_no_temporary_file(q, monkeypatch):
+    monkeypatch.setattr(columns, "_BLOCK_BYTES", 3 * 4 * columns.NARROWEST)
+    monkeypatch.delattr("tempfile.TemporaryFile")
+    view = q.columns([q.compress(update(seed), rng()) for seed in range(3)])
+    assert [start for start, _ in view.blocks()] == [0, columns.NARROWEST, 2 * columns.NARROWEST]
+
+
 @pytest.mark.parametrize("q", [QSGD(), TernGrad(), NonZeros(), keeping_zeros(Drive(), SHAPES)], ids=str)
 @pytest.mark.parametrize("step", [1, 1000, None])
 @pytest.mark.parametrize("target", kernels.available())

@@ -14,7 +14,7 @@ from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.arraywise.queries import Products, Stack, Unpacker, Witnesses
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask
 from flwr_robustcomp.compressors.ops.clipping import PackedBlocks
-from flwr_robustcomp.compressors.ops.columns import Reader
+from flwr_robustcomp.compressors.ops.columns import NARROWEST, Reader
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 
 __all__ = ["DecodedWindows", "Window", "Windows"]
@@ -27,9 +27,6 @@ _DEFERRED = 16 * MAX_BLOCK
 
 _DECODED = 1 << 20
 """Total entries decoded at a time from all non-`Arraywise` updates. It is large because each step costs a call per update."""
-
-_NARROWEST = 4 * MAX_BLOCK
-"""Updates are decoded in coordinate ranges aligned to multiples of this, so that entropy decoding can start at each range."""
 
 _TINY = 1e-30
 """A negligible value that replaces entries quantised to zero, because coordinate clipping skips mostly zero coordinates."""
@@ -214,7 +211,7 @@ class DecodedWindows:
     def of(self, array: int) -> Iterator[Window]:
         """Yield all updates' decoded values in the array at this index, one coordinate range at a time, in order."""
         start, stop = self._blocks.edges[array : array + 2].tolist()
-        width = max(1, _DECODED // (len(self._readers) * _NARROWEST)) * _NARROWEST
+        width = max(1, _DECODED // (len(self._readers) * NARROWEST)) * NARROWEST
         edges = [start, *range(start - start % width + width, stop, width), stop]
         return self._windows(array, list(pairwise(edges)), min(width, stop - start))
 

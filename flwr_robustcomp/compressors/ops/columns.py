@@ -7,6 +7,7 @@ from a sample of the coordinates.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import mmap
 import shutil
 import tempfile
@@ -20,14 +21,15 @@ import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.masks import Doubles
-from flwr_robustcomp.compressors.coding.values import as_numpy, values_in_bytes, values_view
+from flwr_robustcomp.compressors.coding.values import as_numpy, rounded, values_in_bytes, values_view
 from flwr_robustcomp.compressors.ops.norms import total
-from flwr_robustcomp.compressors.payload import Payload, working_dtype
+from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_dtype, working_name
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 __all__ = [
+    "NARROWEST",
     "RUN",
     "Columns",
     "Reader",
@@ -50,6 +52,9 @@ __all__ = [
 # -- columns -------------------------------------------------------------------------------------------------------------------
 
 _BLOCK_BYTES = 32 << 20  # per block of columns; a rule allocates a second block of this size
+
+NARROWEST = 1 << 14
+"""Updates are decoded in coordinate ranges aligned to multiples of this, so that entropy decoding can start at each range."""
 
 Bytes = npt.NDArray[np.uint8]
 
@@ -106,6 +111,8 @@ class Columns:
         Maps a vector of shape (d',) to the model's basis, shape (d,); by default the identity.
     signs : Signs or None
         The vectors as scaled signs, if the codec is sign-based.
+    reader : callable, optional
+        Like `Compressor.reader`, in the shared basis. With it, large vectors need no temporary file.
 
     Notes
     -----
@@ -126,6 +133,7 @@ class Columns:
     rows: Callable[[Sequence[Payload]], Tensor]
     to_model: Callable[[Tensor], Tensor] | None = None
     signs: Signs | None = None
+    reader: Callable[[Payload], Reader | None] | None = None
 
     def __len__(self) -> int:
         return len(self.payloads)
@@ -136,7 +144,27 @@ class Columns:
 
     def blocks(self) -> Iterator[tuple[int, Tensor]]:
         """Decode the m vectors c coordinates at a time; yield (first coordinate, float32/64 tensor of shape (m, c))."""
+        dtype = self.payloads[0].dtype
+        width = _block_width(len(self), dtype) // NARROWEST * NARROWEST
+        if self.reader is not None and width and not fits_a_block(self.payloads):
+            readers = [*itertools.takewhile(bool, map(self.reader, self.payloads))]
+            if len(readers) == len(self):
+                return _read_blocks(cast("list[Reader]", readers), self.size, width, dtype_name(dtype))
         return column_blocks(self.rows, self.payloads, self.size)
+
+
+def _block_width(m: int, dtype: torch.dtype) -> int:
+    return max(64, _BLOCK_BYTES // (working_dtype(dtype).itemsize * m))
+
+
+def _read_blocks(readers: Sequence[Reader], size: int, width: int, dtype: str) -> Iterator[tuple[int, Tensor]]:
+    """Like `column_blocks`, for vectors of a ``dtype`` that can be decoded in ranges."""
+    for start in range(0, size, width):
+        stop = min(start + width, size)
+        block = np.empty((len(readers), stop - start), working_name(dtype))
+        for row, read in zip(block, readers, strict=True):
+            row[:] = rounded(read(start, stop), dtype)
+        yield start, torch.from_numpy(block)
 
 
 def column_blocks(
@@ -148,7 +176,7 @@ def column_blocks(
     to a temporary file. Without disk space for that, they are decoded again for every block.
     """
     m, dtype = len(payloads), working_dtype(payloads[0].dtype)
-    width = max(64, _BLOCK_BYTES // (dtype.itemsize * m))
+    width = _block_width(m, dtype)
     if width >= size:
         yield 0, decode(payloads).to(dtype)
         return

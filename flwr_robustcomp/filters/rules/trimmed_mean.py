@@ -23,8 +23,11 @@ __all__ = ["Median", "TrimmedMean", "add_trimmed_mean", "trimmed_columns", "used
 
 Floats = npt.NDArray[np.floating]
 
-_WIDTH = 1 << 14
-"""So many columns are trimmed at a time, so that the passes over them stay in the cache."""
+_ENTRIES = 1 << 18
+"""About so many entries are trimmed at a time, so that the passes over them stay in the cache."""
+
+_LINE = 16
+"""The float32 entries in a cache line. A row has an odd number of lines, or a column would fall into a few sets of the cache."""
 
 
 def used_columns(compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix) -> tuple[Columns, Matrix]:
@@ -47,9 +50,10 @@ def add_trimmed_mean(out: Tensor, columns: Columns, coefficients: Matrix, cut: i
         total /= k - 2 * cut
     else:
         mass = Mass(np.zeros(k), np.zeros(k))
+        width = _LINE * (_ENTRIES // (_LINE * k) | 1)
         for start, block in columns.blocks():
-            for first in range(0, block.shape[1], _WIDTH):
-                values = _combined(coefficients, chosen, block.numpy()[:, first : first + _WIDTH])
+            for first in range(0, block.shape[1], width):
+                values = _combined(coefficients, chosen, block.numpy()[:, first : first + width])
                 means, part = trimmed_columns(values, cut)
                 total[start + first :][: means.size] = means
                 mass += part
