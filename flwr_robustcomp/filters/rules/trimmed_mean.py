@@ -27,7 +27,7 @@ _ENTRIES = 1 << 18
 """About so many entries are trimmed at a time, so that the passes over them stay in the cache."""
 
 _LINE = 16
-"""The float32 entries in a cache line. A row has an odd number of lines, or a column would fall into a few sets of the cache."""
+"""The float32 entries in a cache line. A row has an odd number of lines, or a column would share a few sets of the cache."""
 
 
 def used_columns(compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix) -> tuple[Columns, Matrix]:
