@@ -34,7 +34,7 @@ class Split:
 
     def take(self, index: Tensor) -> Split:
         """Return the images and labels at ``index``, in that order."""
-        return Split(self.pixels.index_select(0, index), self.labels.index_select(0, index))
+        return Split(self.pixels[index], self.labels[index])
 
 
 @dataclass(frozen=True)
