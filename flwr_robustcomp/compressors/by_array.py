@@ -16,7 +16,6 @@ from statistics import median
 from typing import Any, cast
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from flwr_robustcomp import kernels
@@ -30,7 +29,7 @@ from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, 
 from flwr_robustcomp.compressors.coding.values import BAND, Values, as_numpy, as_tensor, narrowed, widened
 from flwr_robustcomp.compressors.identity import Identity
 from flwr_robustcomp.compressors.ops.clipping import ClippedSum
-from flwr_robustcomp.compressors.ops.columns import Reader, decoded_rows, fits_a_block
+from flwr_robustcomp.compressors.ops.columns import Reader, decoded_rows, fits_a_block, read_rounded
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_name
 
@@ -335,18 +334,13 @@ def _readers(compressor: Compressor, payloads: Sequence[Payload], *, frugal: boo
     whole = [payload for payload, read in zip(payloads, readers, strict=True) if read is None]
     rows = iter(decoded_rows(lambda payload: compressor.decompress(payload).reshape(-1), whole))
     return [
-        partial(_sliced, next(rows)) if read is None else partial(_rounded, read, payload.dtype)
+        partial(_sliced, next(rows)) if read is None else partial(read_rounded, read, payload.dtype)
         for read, payload in zip(readers, payloads, strict=True)
     ]
 
 
 def _sliced(row: Floats, start: int, stop: int) -> Floats:
     return row[start:stop]
-
-
-def _rounded(read: Reader, dtype: torch.dtype, start: int, stop: int) -> Floats:
-    values = read(start, stop)
-    return values if dtype.itemsize >= 4 else as_numpy(torch.tensor(values, dtype=dtype, device="cpu"))
 
 
 def _arrays(flat: Floats, shapes: Shapes) -> list[Floats]:

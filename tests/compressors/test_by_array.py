@@ -82,6 +82,12 @@ def test_columns_that_can_be_read_in_ranges_need_no_temporary_file(q, monkeypatc
     assert [start for start, _ in view.blocks()] == [0, columns.NARROWEST, 2 * columns.NARROWEST]
 
 
+def test_the_columns_of_512_uncompressed_updates_need_no_temporary_file(monkeypatch):
+    monkeypatch.delattr("tempfile.TemporaryFile")
+    view = Identity().columns([Identity().compress(torch.ones(columns.NARROWEST + 1))] * 512)
+    assert [block.shape for _, block in view.blocks()] == [(512, columns.NARROWEST), (512, 1)]
+
+
 @pytest.mark.parametrize("q", [QSGD(), TernGrad(), NonZeros(), keeping_zeros(Drive(), SHAPES)], ids=str)
 @pytest.mark.parametrize("step", [1, 1000, None])
 @pytest.mark.parametrize("target", kernels.available())

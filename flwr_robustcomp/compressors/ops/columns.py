@@ -7,7 +7,6 @@ from a sample of the coordinates.
 from __future__ import annotations
 
 import contextlib
-import itertools
 import mmap
 import shutil
 import tempfile
@@ -21,7 +20,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.masks import Doubles
-from flwr_robustcomp.compressors.coding.values import as_numpy, rounded, values_in_bytes, values_view
+from flwr_robustcomp.compressors.coding.values import as_numpy, values_in_bytes, values_view
 from flwr_robustcomp.compressors.ops.norms import total
 from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_dtype, working_name
 
@@ -45,6 +44,7 @@ __all__ = [
     "entries_reader",
     "entry_dots",
     "fits_a_block",
+    "read_rounded",
     "runs_of",
     "scale_of",
 ]
@@ -147,9 +147,9 @@ class Columns:
         dtype = self.payloads[0].dtype
         width = _block_width(len(self), dtype) // NARROWEST * NARROWEST
         if self.reader is not None and width and not fits_a_block(self.payloads):
-            readers = [*itertools.takewhile(bool, map(self.reader, self.payloads))]
+            readers = [read for read in map(self.reader, self.payloads) if read is not None]
             if len(readers) == len(self):
-                return _read_blocks(cast("list[Reader]", readers), self.size, width, dtype_name(dtype))
+                return _read_blocks(readers, self.size, width, dtype)
         return column_blocks(self.rows, self.payloads, self.size)
 
 
@@ -157,13 +157,13 @@ def _block_width(m: int, dtype: torch.dtype) -> int:
     return max(64, _BLOCK_BYTES // (working_dtype(dtype).itemsize * m))
 
 
-def _read_blocks(readers: Sequence[Reader], size: int, width: int, dtype: str) -> Iterator[tuple[int, Tensor]]:
+def _read_blocks(readers: Sequence[Reader], size: int, width: int, dtype: torch.dtype) -> Iterator[tuple[int, Tensor]]:
     """Like `column_blocks`, for vectors of a ``dtype`` that can be decoded in ranges."""
     for start in range(0, size, width):
         stop = min(start + width, size)
-        block = np.empty((len(readers), stop - start), working_name(dtype))
+        block = np.empty((len(readers), stop - start), working_name(dtype_name(dtype)))
         for row, read in zip(block, readers, strict=True):
-            row[:] = rounded(read(start, stop), dtype)
+            row[:] = read_rounded(read, dtype, start, stop)
         yield start, torch.from_numpy(block)
 
 
@@ -200,6 +200,12 @@ def aligned(read: Reader, unit: int, d: int) -> Reader:
         return read(first, min(d, stop + -stop % unit))[start - first : stop - first]
 
     return read_any
+
+
+def read_rounded(read: Reader, dtype: torch.dtype, start: int, stop: int) -> npt.NDArray[np.floating]:
+    """Read a range, and round it to the payload's ``dtype``, which a reader need not do."""
+    values = read(start, stop)
+    return values if dtype.itemsize >= 4 else as_numpy(torch.tensor(values, dtype=dtype, device="cpu"))
 
 
 def entries_reader(positions: npt.NDArray[np.int64], values: npt.NDArray[np.floating]) -> Reader:
