@@ -53,7 +53,7 @@ from flwr_robustcomp.wire.npy import stored_bytes
 from flwr_robustcomp.wire.protocol.old_api_records import EVALUATE_MODEL, FIT_MODEL
 from flwr_robustcomp.wire.shared import shared_record
 
-__all__ = ["ARRAYS", "Received", "Unreadable", "receive", "with_arrays", "with_model"]
+__all__ = ["ARRAYS", "Received", "Unreadable", "bundle_reply", "reads_bundles", "receive", "with_arrays", "with_model"]
 
 ARRAYS = "robustcomp.replica.arrays"
 """Name of the ArrayRecord in `Context.state` with the node's copy of the global model, whose version is stored separately."""
@@ -71,6 +71,10 @@ class Received:
     model: ArrayRecord  # dense; shared with other nodes of the process, and not to be written to
     held: Held  # the node's new replica version, to report to the server
     kept: Mapping[str, ArrayRecord | ConfigRecord]  # the records to store in `Context.state`
+
+    def acknowledgement(self) -> ConfigRecord:
+        """Return the record with which the node's reply reports its new version."""
+        return _acknowledgement(self.held).copy()
 
 
 class Unreadable(Exception):
@@ -98,15 +102,25 @@ def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Messa
             model = wire.for_app(_unpacked(arrays), app_dtypes)
             message.content = private_copy(RecordDict({**message.content, key: model}))
             return _marking_errors(handle, message)
-    if config_in(message.content, wire.ROUND_RECORD).get(wire.offer.BUNDLES) != 1:
+    if not reads_bundles(message.content):
         return handle(message)
     message.content = bundle.unbundled(message.content, _LARGEST_INDEX)
     wire.offer.withdraw(message.content, wire.offer.BUNDLES)
     reply = _marking_errors(handle, message)
     if not reply.has_error():
-        reply.content = bundle.bundled(reply.content)
-        reply.content[bundle.READS] = config_of({})
+        bundle_reply(reply)
     return reply
+
+
+def reads_bundles(content: RecordDict) -> bool:
+    """Whether the server has announced in a message that it reads bundles."""
+    return config_in(content, wire.ROUND_RECORD).get(wire.offer.BUNDLES) == 1
+
+
+def bundle_reply(reply: Message) -> None:
+    """Bundle the records of a reply that have many arrays, and tell the server that this node reads bundles too."""
+    reply.content = bundle.bundled(reply.content)
+    reply.content[bundle.READS] = config_of({})
 
 
 def _marking_errors(handle: Callable[[Message], Message], message: Message) -> Message:
@@ -154,7 +168,7 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
     answer = _marking_errors(handle, message)
     if not answer.has_error():  # an error reply cannot report a new version, so the node keeps the old one
         context.state.update(received.kept)
-        answer.content[HELD] = _acknowledgement(received.held).copy()
+        answer.content[HELD] = received.acknowledgement()
     return answer
 
 

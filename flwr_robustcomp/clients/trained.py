@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Self
 
 import numpy as np
@@ -12,21 +12,17 @@ from flwr.app import Array
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.exchange import Exchange
+from flwr_robustcomp.clients.moved import Moved, is_non_zero
 from flwr_robustcomp.clients.update import Reply, before_and_after, replied_array, tied_arrays, write_update
-from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values, narrowed, rounded
 from flwr_robustcomp.compressors.coding.zeros import write_zeros
 from flwr_robustcomp.compressors.packing.exact import (
-    fragility,
     has_scattered_zeros,
     is_non_negative,
-    replaced_arrays,
     same_values,
-    unquantised_arrays,
 )
 from flwr_robustcomp.compressors.packing.layout import Slot
-from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.compressors.packing.padding import Padding, is_weight_matrix, padded_entries, padding_of
 from flwr_robustcomp.wire import npy
 
@@ -89,13 +85,9 @@ class Trained:
         return trained
 
     def _note_zeros(self) -> None:
-        for name, before, after in self._moved_and_large():
+        for name, before, after in self.moved.large():
             if has_scattered_zeros(before, after):
                 self.zeros[name] = write_zeros(before, after)
-
-    def _moved_and_large(self) -> Iterator[tuple[str, Values, Values]]:
-        """Yield the name of each array that has moved and could be quantised, with its `_values`."""
-        return ((name, *self._values(slot)) for name, slot in self.moved.items() if slot.stop - slot.start > SMALL_ARRAY)
 
     def _take_padding(self) -> None:
         """Move the zero padding out of ``arrays``, if a weight matrix has any."""
@@ -114,36 +106,11 @@ class Trained:
                 self._read.pop(slot.name, None)
 
     @functools.cached_property
-    def moved(self) -> dict[str, Slot]:
-        """The arrays whose update is not zero, by name."""
-        slots = self.exchange.layout.compressed
-        return {slot.name: slot for slot in slots if slot.name in self.arrays and self._has_moved(slot)}
-
-    def uncompressed(self, bits: int = 2) -> set[str]:
-        """Return the names of the arrays to send unquantised: small ones, and those that the noise of ``bits`` could ruin."""
-        slots = self.exchange.layout.compressed
-        moved = self.moved
-        shapes = {slot.name: slot.sides for slot in slots}
-        uncompressed = unquantised_arrays(shapes, moved, lambda name: fragility(*self._values(moved[name]), bits))
-        return uncompressed | replaced_arrays(self._moved_and_large())
-
-    def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
-        """Return ``spans``, the separately compressed slices of the update, with their compressors adapted to this reply.
-
-        Only `Arraywise` compressors change: they learn which arrays to send unquantised, and whether error ``feedback`` is on.
-        """
-        widths = {span.compressor.planes for span in spans if isinstance(span.compressor, Arraywise)}
-        uncompressed_by_bits = {bits: self.uncompressed(bits) for bits in widths}
-
-        def prepared(span: Span) -> Span:
-            if not isinstance(span.compressor, Arraywise):
-                return span
-            names = [slot.name for slot in self.exchange.layout.compressed] if span.name is None else [span.name]
-            uncompressed = uncompressed_by_bits[span.compressor.planes]
-            compressor = span.compressor.for_feedback() if feedback else span.compressor
-            return replace(span, compressor=compressor.with_exact(i for i, name in enumerate(names) if name in uncompressed))
-
-        return [prepared(span) for span in spans]
+    def moved(self) -> Moved:
+        """The arrays whose update is not zero."""
+        layout = self.exchange.layout
+        slots = {slot.name: slot for slot in layout.compressed if slot.name in self.arrays and self._has_moved(slot)}
+        return Moved(layout, slots, self._values)
 
     def take_update(self, slots: Sequence[Slot], out: Values, *, keep_range: bool) -> None:
         """Write the update of the consecutive arrays ``slots`` into the zeroed vector ``out``, and free the replied arrays.
@@ -163,9 +130,7 @@ class Trained:
 
     def _has_moved(self, slot: Slot) -> bool:
         before, after = self._before_and_after(slot)
-        if self.reply == "update":
-            return bool(np.count_nonzero(after.reshape(-1)[:SMALL_ARRAY]) or after.any())  # the first entries settle most
-        return not same_values(before, after)
+        return is_non_zero(after) if self.reply == "update" else not same_values(before, after)
 
     def _values(self, slot: Slot) -> tuple[Values, Values]:
         """Return one array's values before and after training; if the app replies with an update, both are those before."""

@@ -31,6 +31,7 @@ __all__ = [
     "check_reply",
     "dense_update",
     "packed_names",
+    "packed_payloads",
     "packed_update",
     "read_exact",
     "read_update",
@@ -238,8 +239,8 @@ def packed_names(arrays: ArrayRecord, layout: Layout) -> list[str]:
     return names if any(wire.is_packed(arrays[name]) for name in names) else []
 
 
-def packed_update(arrays: ArrayRecord, names: Sequence[str], layout: Layout) -> tuple[Tensor, list[tuple[Compressor, Payload]]]:
-    """Decompress a reply's named Arrays; return the flat update, shape (d,), and each Array's compressor and payload.
+def packed_payloads(arrays: ArrayRecord, names: Sequence[str], layout: Layout) -> list[tuple[Compressor, Payload]]:
+    """Return the compressor and payload of each of a reply's named Arrays.
 
     The returned compressors are wrapped so that recompressing leaves all-zero arrays and rows zero; every server accepts that.
     """
@@ -250,5 +251,10 @@ def packed_update(arrays: ArrayRecord, names: Sequence[str], layout: Layout) -> 
         packed.append(
             (reader, payload if reader.plain is None or is_instance(compressor, "NonZeros") else reader.adopted(payload))
         )
+    return packed
+
+
+def packed_update(packed: Sequence[tuple[Compressor, Payload]]) -> Tensor:
+    """Decompress the `packed_payloads` of a reply into the flat update, shape (d,), in working precision."""
     parts = [c.decompress(p).reshape(-1).to(working_dtype(p.dtype)) for c, p in packed]
-    return parts[0] if len(parts) == 1 else torch.cat(parts), packed
+    return parts[0] if len(parts) == 1 else torch.cat(parts)

@@ -16,7 +16,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients.attacks.base import Attack, Kind
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.node import partition_of, round_of, seed_of
-from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, packed_update, with_update
+from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, packed_payloads, packed_update, with_update
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED, Layout
 from flwr_robustcomp.errors import require
@@ -113,8 +113,8 @@ def _repack(
     arrays: ArrayRecord, names: Sequence[str], layout: Layout, transform: _Transform, rng: np.random.Generator
 ) -> Tensor:
     """Decompress, transform and recompress the named Arrays in place; return the transformed vector before recompression."""
-    x, packed = packed_update(arrays, names, layout)
-    x = transform(x, rng)
+    packed = packed_payloads(arrays, names, layout)
+    x = transform(packed_update(packed), rng)
     pieces = torch.split(x, [payload.size for _, payload in packed])
     for name, (compressor, payload), piece in zip(names, packed, pieces, strict=True):
         arrays[name] = wire.pack(compressor.compress(piece.to(payload.dtype).reshape(payload.shape), rng), compressor)

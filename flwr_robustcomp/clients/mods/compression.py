@@ -274,7 +274,9 @@ class CompressionMod(TrainingMod):
         layout = trained.exchange.layout
         packing, feedback = self.for_message(message)
         uses_ef21 = bound is None and ESTIMATE in message.content  # the clipping norm does not bound a difference x - g
-        spans = trained.prepare(packing.spans(layout, round_of(message)), feedback=feedback or uses_ef21)
+        spans: Sequence[Span] = packing.spans(layout, round_of(message))
+        if any(isinstance(span.compressor, Arraywise) for span in spans):
+            spans = trained.moved.prepare(spans, feedback=feedback or uses_ef21)
         needs_whole_update = self.report_norm is not None or self.report_delta or bound is not None
         parts = parts_of(spans, layout.compressed, whole=needs_whole_update)
         plan = _Plan(parts, bound)

@@ -40,7 +40,7 @@ from flwr_robustcomp.compressors.coding.masks import Doubles, Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy, in_dtype
 from flwr_robustcomp.compressors.ops.columns import Reader
 from flwr_robustcomp.compressors.ops.norms import array_norm
-from flwr_robustcomp.compressors.payload import Payload, dtype_name
+from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_name
 from flwr_robustcomp.errors import WireError, require
 
 if TYPE_CHECKING:
@@ -398,6 +398,16 @@ class Arraywise(ShapeAware):
         if _is_drive(payload):
             return self._drive.decode(payload)
         return in_dtype(torch.from_numpy(queries.decode(self.form(payload), self.coded(payload))), payload.dtype)
+
+    def decompress_rows(self, payloads: Sequence[Payload]) -> Tensor:
+        """Decode k payloads into the rows of a matrix, shape (k, d)."""
+        if type(self) is not Arraywise or not self.have_one_form(payloads):
+            return super().decompress_rows(payloads)
+        form, dtype = self.form(payloads[0]), payloads[0].dtype
+        rows = np.empty((len(payloads), payloads[0].size), working_name(form.dtype))
+        for row, payload in zip(rows, payloads, strict=True):
+            row[:] = queries.decode(form, self.coded(payload), row[: form.blocks.edges[-1]])
+        return in_dtype(torch.from_numpy(rows), dtype)
 
     def reader(self, payload: Payload) -> Reader | None:
         """Return a coordinate-range decoder if the payload is in the fallback `Drive` format; else None (use `Windows`)."""

@@ -258,9 +258,12 @@ _COLUMNS = 1 << 13
 """Entries per vector that are converted to float64 at a time for the Gram matrix of the unquantised values."""
 
 
-def decode(form: Form, vector: Coded) -> Floats:
-    """Decode a parsed payload into a dense vector. It is bit-identical on every processor, as scaling is done last."""
-    out = np.empty(form.blocks.edges[-1], vector.tails.dtype)
+def decode(form: Form, vector: Coded, room: Floats | None = None) -> Floats:
+    """Decode a parsed payload into a dense vector. It is bit-identical on every processor, as scaling is done last.
+
+    The folded vector is written to ``room``, which is also the result unless anything is folded.
+    """
+    out = np.empty(form.blocks.edges[-1], vector.tails.dtype) if room is None else room
     form.blocks.tails.scatter(out, vector.tails)
     for piece in form.blocks.pieces:
         _decode_piece(form, out[piece.coordinates], vector, piece, vector.rows)

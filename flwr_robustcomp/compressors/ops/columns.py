@@ -56,6 +56,9 @@ _BLOCK_BYTES = 32 << 20  # per block of columns; a rule allocates a second block
 NARROWEST = 1 << 14
 """Updates are decoded in coordinate ranges aligned to multiples of this, so that entropy decoding can start at each range."""
 
+_CACHED = 1 << 18
+"""So many entries of a block fit a core's cache."""
+
 Bytes = npt.NDArray[np.uint8]
 
 Reader = Callable[[int, int], npt.NDArray[np.floating]]
@@ -145,8 +148,8 @@ class Columns:
     def blocks(self) -> Iterator[tuple[int, Tensor]]:
         """Decode the m vectors c coordinates at a time; yield (first coordinate, float32/64 tensor of shape (m, c))."""
         dtype = self.payloads[0].dtype
-        width = _block_width(len(self), dtype) // NARROWEST * NARROWEST
-        if self.reader is not None and width and not fits_a_block(self.payloads):
+        width = min(_block_width(len(self), dtype), max(NARROWEST, _CACHED // len(self))) // NARROWEST * NARROWEST
+        if self.reader is not None and 0 < width < self.size:
             readers = [read for read in map(self.reader, self.payloads) if read is not None]
             if len(readers) == len(self):
                 return _read_blocks(readers, self.size, width, dtype)

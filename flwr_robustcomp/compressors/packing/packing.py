@@ -415,6 +415,8 @@ def measured_deltas(
     If Q is an orthogonal projection, the factor is computed without decoding, as ||Q(p)||^2 / ||p||^2. This shortcut ignores
     rounding to the payload's dtype, so it is not used in half precision.
     """
+    if all(type(span.compressor) is compressors.Identity and span.dtype.itemsize >= _FINE for span in spans):
+        return [1.0] * len(rows)
     scale = squares(rows.numpy())
     deltas: list[float]
     with np.errstate(divide="ignore", invalid="ignore", over="ignore"):

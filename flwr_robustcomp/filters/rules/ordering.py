@@ -7,16 +7,19 @@ import functools
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["sorted_columns"]
+__all__ = ["FEW_ROWS", "sorted_columns"]
 
 Floats = npt.NDArray[np.floating]
 
-_FEW = 32
+FEW_ROWS = 32
 """Up to so many rows, NumPy's sort spends its time on starting each column, and takes 2 to 10 times as long as a network."""
 
 
-def sorted_columns(values: Floats) -> Floats:
+def sorted_columns(values: Floats, cut: int | None = None) -> Floats:
     """Return ``np.sort(values, axis=0)`` for a matrix of shape (k, c). Zeros of either sign count as equal.
+
+    With a ``cut``, only select: the rows ``cut`` to ``k - 1 - cut`` get the middle values, and the first and the last of these
+    are in their places. The other rows hold anything.
 
     Examples
     --------
@@ -25,29 +28,38 @@ def sorted_columns(values: Floats) -> Floats:
     >>> sorted_columns(np.array([[3.0, 1.0], [1.0, 5.0], [2.0, 0.0]])).tolist()
     [[1.0, 0.0], [2.0, 1.0], [3.0, 5.0]]
     """
-    if len(values) > _FEW:
+    if len(values) > FEW_ROWS:
         return np.sort(values, axis=0)
-    starts, steps = _schedule(len(values))
+    starts, steps = _schedule(len(values), cut)
     room = np.empty((len(values) + 1, values.shape[1]), values.dtype)
     room[starts] = values
     rows = list(room)
-    for first, second, spare in steps:
-        np.fmin(rows[first], rows[second], out=rows[spare])  # with `maximum`, this takes NaN for the largest value
-        np.maximum(rows[first], rows[second], out=rows[second])
+    for extreme, first, second, result in steps:
+        extreme(rows[first], rows[second], out=rows[result])
     return room[:-1]
 
 
 @functools.cache
-def _schedule(k: int) -> tuple[list[int], list[tuple[int, int, int]]]:
-    """Lay the network out in k + 1 rows: return where each value starts, and each comparator's two rows and the spare one.
+def _schedule(k: int, cut: int | None) -> tuple[list[int], list[tuple[np.ufunc, int, int, int]]]:
+    """Lay the network out in k + 1 rows: return where each value starts, and each step's function, inputs and output.
 
-    A comparator writes its minimum to the spare row, which saves a copy. Tracing that from the end leaves the result in order.
+    A comparator writes its minimum to the spare row, which saves a copy. Tracing that from the end leaves the result in order,
+    and shows which steps a selection can do without.
     """
     places, spare = list(range(k)), k
-    steps = []
+    needed = set(range(k) if cut is None else range(cut, k - cut))
+    unordered = set(() if cut is None else range(cut + 1, k - cut - 1))
+    steps: list[tuple[np.ufunc, int, int, int]] = []
     for i, j in reversed(_network(k)):
+        if needed.isdisjoint((i, j)) or unordered.issuperset((i, j)):
+            continue
         places[i], spare = spare, places[i]
-        steps.append((places[i], places[j], spare))
+        if j in needed:
+            steps.append((np.maximum, places[i], places[j], places[j]))
+        if i in needed:
+            steps.append((np.fmin, places[i], places[j], spare))  # with `maximum`, this takes NaN for the largest value
+        needed |= {i, j}
+        unordered -= {i, j}
     return places, steps[::-1]
 
 

@@ -16,7 +16,7 @@ from flwr_robustcomp.compressors.ops.columns import Columns
 from flwr_robustcomp.compressors.ops.norms import wide_magnitudes
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.rules.base import Mass, Rule
-from flwr_robustcomp.filters.rules.ordering import sorted_columns
+from flwr_robustcomp.filters.rules.ordering import FEW_ROWS, sorted_columns
 from flwr_robustcomp.filters.rules.sign_ranks import add_uncut_signs
 
 __all__ = ["Median", "TrimmedMean", "add_trimmed_mean", "trimmed_columns", "used_columns"]
@@ -50,8 +50,8 @@ def add_trimmed_mean(out: Tensor, columns: Columns, coefficients: Matrix, cut: i
         total /= k - 2 * cut
     else:
         mass = Mass(np.zeros(k), np.zeros(k))
-        width = _LINE * (_ENTRIES // (_LINE * k) | 1)
         for start, block in columns.blocks():
+            width = _width(k, block.shape[1])
             for first in range(0, block.shape[1], width):
                 values = _combined(coefficients, chosen, block.numpy()[:, first : first + width])
                 means, part = trimmed_columns(values, cut)
@@ -61,17 +61,23 @@ def add_trimmed_mean(out: Tensor, columns: Columns, coefficients: Matrix, cut: i
     return mass
 
 
+def _width(k: int, columns: int) -> int:
+    """Return how many of a block's ``columns`` to trim at a time. A network reads rows, and takes a narrow block whole."""
+    return columns if k <= FEW_ROWS and k * columns <= 2 * _ENTRIES else _LINE * (_ENTRIES // (_LINE * k) | 1)
+
+
 def trimmed_columns(values: Floats, cut: int) -> tuple[Floats, Mass]:
     """Return each column's mean without the ``cut`` extremes at each end, and each row's l1 norm before and after trimming.
 
     ``values`` has shape (k, c). Values that tie at the trimming boundary all count as kept.
     """
-    kept = sorted_columns(values)[cut:-cut] if cut else values
+    ordered = sorted_columns(values, cut) if cut else values
+    kept = ordered[cut : len(values) - cut]
     means = kept.mean(axis=0, dtype=np.float64).astype(values.dtype)
     survivors = values
     if cut:
-        survivors = ((values >= kept[0]) & (values <= kept[-1])).view(np.uint8).astype(values.dtype)  # bool casts slowly
-        survivors *= values
+        inside = (values >= kept[0]) & (values <= kept[-1])
+        survivors = np.multiply(values, inside.view(np.uint8), out=ordered)  # bool casts slowly
     return means, Mass(wide_magnitudes(values), wide_magnitudes(survivors))
 
 
@@ -87,10 +93,9 @@ def _combined(coefficients: Matrix, chosen: tuple[npt.NDArray[np.intp], Matrix] 
     """Return ``coefficients @ block``. ``chosen``, if given, holds the index and value of each row's only non-zero."""
     if chosen is None:
         return np.asarray(coefficients.astype(block.dtype) @ block)
-    rows = block[chosen[0]]
-    if (chosen[1] != 1).any():
-        rows *= chosen[1][:, None].astype(block.dtype)
-    return rows
+    picked, factors = chosen
+    rows = np.ascontiguousarray(block) if np.array_equal(picked, range(len(block))) else block[picked]
+    return rows * factors[:, None].astype(block.dtype) if (factors != 1).any() else rows
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from flwr_robustcomp._internal.logits import logits_of
-from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.ops.norms import in_units, vector_norm
 from flwr_robustcomp.construction import ANY_CLASS, constructing
 from flwr_robustcomp.errors import ConfigurationError, require
 
@@ -29,6 +29,9 @@ _SPREAD = 6.0
 
 _COLUMNS = 1 << 13
 """So many coordinates of the honest updates are worked on at a time, so that the temporaries stay in the cache."""
+
+_SQUARABLE = (1e-10, 1e10)
+"""If the largest deviation is in this range, no square has overflowed, and none that matters has underflowed."""
 
 
 @dataclass(frozen=True)
@@ -167,14 +170,17 @@ class Seen:
     @property
     def spread(self) -> Tensor:
         """Population standard deviation of the honest updates per coordinate, shape (d,)."""
-        return torch.cat([_deviation(columns) for columns in torch.split(self.honest, _COLUMNS, dim=1)])
+        deviations = _deviations(self.honest)
+        if _SQUARABLE[0] < vector_norm(deviations, math.inf) < _SQUARABLE[1]:
+            return deviations
+        scaled, peak = in_units(self.honest)
+        return _deviations(scaled).mul_(peak)
 
 
-def _deviation(columns: Tensor) -> Tensor:
-    """Return each column's standard deviation, at any scale. `torch.std` takes ten times as long over a few rows."""
-    centred = columns - columns.mean(dim=0)
-    peak = vector_norm(centred, math.inf) or 1.0
-    return centred.div_(peak).square_().mean(dim=0).sqrt_().mul_(peak)
+def _deviations(rows: Tensor) -> Tensor:
+    """Return each column's standard deviation. `torch.std` takes ten times as long over a few rows."""
+    variances = [(columns - columns.mean(dim=0)).square_().mean(dim=0) for columns in torch.split(rows, _COLUMNS, dim=1)]
+    return torch.cat(variances).sqrt_()
 
 
 class Collusion(ABC):

@@ -21,7 +21,7 @@ from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.simulations.attacks.accomplice import MARK
 from flwr_robustcomp.simulations.attacks.base import AttackerData, Collusion, Seen, crafted
 from flwr_robustcomp.simulations.attacks.rehearsal import Rehearsal
-from flwr_robustcomp.simulations.attacks.sent import Form, Sent, read_sent
+from flwr_robustcomp.simulations.attacks.sent import Form, Sent, read_sent, updates_of
 from flwr_robustcomp.simulations.attacks.server_copy import Aggregator
 from flwr_robustcomp.strategies.flower.builtin import layers_of
 from flwr_robustcomp.strategies.protected import server_of
@@ -310,9 +310,12 @@ class ColludingGrid(PassingGrid):
             return torch.stack([sent.decoded(row, rng(sent)) for sent, row in zip(byzantine, rows, strict=True)])  # (b, d)
 
         def overwrite(replies: Mapping[int, Sent], x: torch.Tensor) -> None:
+            last, payloads = None, []
             for (attacker, attacker_form), row in zip(known.of(lying=True), x.expand(len(byzantine), -1), strict=True):
                 if (node := attacker.message.metadata.src_node_id) in fresh:
-                    replies[node].overwrite(row, attacker_form, rng(attacker))
+                    if last is None or x.ndim > 1 or not attacker.compresses_like(last):
+                        last, payloads = attacker, attacker.compress(row, rng(attacker))
+                    replies[node].overwrite(row, payloads, attacker_form)
 
         def replies_with(x: torch.Tensor) -> list[Message]:
             overwrite(copies := {node: sent.copy() for node, (sent, _) in known.read.items()}, x)
@@ -320,14 +323,14 @@ class ColludingGrid(PassingGrid):
 
         nodes = [reply.message.metadata.src_node_id for reply in (*honest, *byzantine)]
         seen = Seen(
-            torch.stack([sent.x for sent in honest]),  # (h, d)
+            updates_of(honest),  # (h, d)
             tuple(nodes[: len(honest)]),
             tuple(sent.norm for sent in honest),
             len(byzantine),
             norm,
             self._trimming(len({*known.nodes, *nodes}))[0] if self._trim is None else self._trim,
             generator(self._seed, f"collusion {self._attack.name}", round_=known.number),
-            torch.stack([sent.x for sent in byzantine]),  # (b, d)
+            updates_of(byzantine),  # (b, d)
             sent,
             () if self._roster is None else tuple(map(self._roster.weight, nodes)),
             () if self._roster is None else tuple(self._roster[node].trusted for node in nodes),

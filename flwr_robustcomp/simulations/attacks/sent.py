@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -14,15 +15,16 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.node import only_arrays
-from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, packed_update, with_update
+from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, packed_payloads, packed_update, with_update
 from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.payload import working_dtype
 from flwr_robustcomp.strategies.replies.validation import combine_norms, sort_norm
 from flwr_robustcomp.wire.flower import private_copy, with_content
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE, Estimate
 
-__all__ = ["Form", "Sent", "read_sent"]
+__all__ = ["Form", "Sent", "read_sent", "updates_of"]
 
 
 @dataclass(frozen=True)
@@ -83,8 +85,8 @@ class Sent:
     ----------
     message : Message
         The reply itself.
-    x : Tensor, shape (d,), working precision
-        The decompressed update.
+    dense : Tensor, shape (d,), or None
+        The update, unless it is what the payloads decode to.
     norm : float
         The norm by which the server ranks the update for trimming.
     reported : float or None
@@ -100,13 +102,18 @@ class Sent:
     """
 
     message: Message
-    x: Tensor
+    dense: Tensor | None
     norm: float
     reported: float | None
     names: tuple[str, ...]
     packed: tuple[tuple[Compressor, Payload], ...]
     base: Tensor | None = None
     named: Estimate | None = None
+
+    @functools.cached_property
+    def x(self) -> Tensor:
+        """The decompressed update, shape (d,), in working precision."""
+        return packed_update(self.packed) if self.dense is None else self.dense
 
     def on_estimate(self, base: Tensor | None, named: Estimate | None, order: float) -> Self:
         """Return a copy of this reply that holds the node's full update, rather than its EF21 difference.
@@ -118,7 +125,7 @@ class Sent:
         if base is None or named is None:
             return self
         x = self.x + base if Estimate.told_by(self.message) == named else self.x
-        return replace(self, x=x, norm=vector_norm(x, order), base=base, named=named)
+        return replace(self, dense=x, norm=vector_norm(x, order), base=base, named=named)
 
     def compress(self, x: Tensor, rng: np.random.Generator) -> list[Payload]:
         """Compress x, shape (d,), with this reply's compressors; return no payloads if the reply is uncompressed."""
@@ -148,25 +155,26 @@ class Sent:
 
     def unpacked(self, payloads: Sequence[Payload]) -> Tensor:
         """Decompress ``payloads`` into a flat update, (d,). Under EF21, add the server's estimate of the node's update."""
-        parts = [compressor.decompress(payload).reshape(-1) for compressor, payload in self.fresh(payloads)]
-        x = torch.cat([part.to(self.x.dtype) for part in parts])
+        x = packed_update(self.fresh(payloads))
         return x if self.base is None else x + self.base
 
     def copy(self) -> Self:
         """Return this reply with a message of its own, which may be overwritten or used up."""
         return replace(self, message=with_content(self.message, private_copy(self.message.content)))
 
-    def overwrite(self, x: Tensor, form: Form, rng: np.random.Generator) -> None:
-        """Replace the reply's update by x, in place. Metrics and uncompressed buffers keep their honest values.
+    def compresses_like(self, other: Sent) -> bool:
+        """Whether `compress` gives the same payloads for this reply as for another, whatever the generators."""
+        forms = [[(compressor, payload.shape, payload.dtype) for compressor, payload in sent.packed] for sent in (self, other)]
+        is_random = any(compressor.randomized for compressor, _ in self.packed)
+        return self.base is other.base and not is_random and forms[0] == forms[1]
 
-        If the compressor rejects x, `ValueError` is raised and the reply is unchanged.
-        """
+    def overwrite(self, x: Tensor, payloads: Sequence[Payload], form: Form) -> None:
+        """Replace the reply's update by x, which `compress` has turned into ``payloads``. Metrics and buffers stay."""
         key, arrays = only_arrays(self.message.content, "the reply")
         if not self.packed:
             _, buffers = dense_update(form.layout, form.model, arrays, form.reply)
             self.message.content[key] = with_update(form.layout, form.model, x, buffers, form.reply)
             return
-        payloads = self.compress(x, rng)
         fresh = {
             name: wire.pack(payload, compressor)
             for name, (compressor, _), payload in zip(self.names, self.packed, payloads, strict=True)
@@ -179,18 +187,27 @@ class Sent:
             self.message.content[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(self.reported): norm})
 
 
+def updates_of(replies: Sequence[Sent]) -> Tensor:
+    """Return the decompressed updates of k replies, shape (k, d)."""
+    first = replies[0]
+    if len(first.packed) == 1 and all(sent.dense is None and sent.compresses_like(first) for sent in replies):
+        ((compressor, payload),) = first.packed
+        return compressor.decompress_rows([sent.packed[0][1] for sent in replies]).to(working_dtype(payload.dtype))
+    return torch.stack([sent.x for sent in replies])
+
+
 def read_sent(message: Message, form: Form) -> Sent:
-    """Return a node's reply with its decompressed update and norm; raise `ValueError` if it holds no update of the model."""
+    """Return a node's reply with its payloads and norm; raise `ValueError` if it holds no update of the model."""
     _, arrays = only_arrays(message.content, "the reply")
     names = tuple(packed_names(arrays, form.layout))
     if not names:
         x, _ = dense_update(form.layout, form.model, arrays, form.reply)
         return Sent(message, x, vector_norm(x, form.norm_order), None, (), ())
-    x, packed = packed_update(arrays, names, form.layout)
+    packed = packed_payloads(arrays, names, form.layout)
     record = message.content.get(wire.NORM_RECORD)
     if isinstance(record, ConfigRecord) and len(record) == 1:
         ((name, value),) = record.items()
         if name.startswith("norm-") and isinstance(value, int | float) and math.isfinite(value):
             order = float(name.removeprefix("norm-"))
-            return Sent(message, x, sort_norm(packed, order, float(value)), order, names, tuple(packed))
-    return Sent(message, x, sort_norm(packed, form.norm_order), None, names, tuple(packed))
+            return Sent(message, None, sort_norm(packed, order, float(value)), order, names, tuple(packed))
+    return Sent(message, None, sort_norm(packed, form.norm_order), None, names, tuple(packed))

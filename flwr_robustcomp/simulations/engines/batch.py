@@ -2,16 +2,16 @@
 
 A small problem's gradient takes microseconds, and passing a message through a ClientApp takes ten times as long. A network's
 gradients are also cheaper in batches. For nodes in one process that received the same model, `train_batch` compresses all
-updates as the rows of one matrix. The replies equal the unbatched ones byte for byte, or up to rounding if the nodes' gradients
-are also computed in one call.
+updates as the rows of one matrix. The replies equal the unbatched ones byte for byte.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import cast
 
@@ -29,15 +29,17 @@ from flwr_robustcomp.clients import (
     Poison,
     UpdateAttack,
 )
-from flwr_robustcomp.clients.incoming import ARRAYS, Received, Unreadable, receive
+from flwr_robustcomp.clients.incoming import ARRAYS, Received, Unreadable, bundle_reply, reads_bundles, receive
 from flwr_robustcomp.clients.mods.momentum import MOMENTUM
+from flwr_robustcomp.clients.moved import Moved, is_non_zero
 from flwr_robustcomp.clients.node import is_training, round_of
 from flwr_robustcomp.clients.state.residual import RESIDUAL, hold_back
 from flwr_robustcomp.clients.state.training import is_inherited, note_run
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.coding.values import as_numpy
-from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
+from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
+from flwr_robustcomp.compressors.coding.values import Values, as_numpy, as_view
+from flwr_robustcomp.compressors.packing.layout import Layout, Slot
+from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, Span
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, mark
 from flwr_robustcomp.simulations.problems import Relabel
@@ -55,6 +57,9 @@ _CHUNK_ENTRIES = 1 << 20
 Larger chunks are slower for large networks, and smaller chunks for small ones. A model of more than half this size, such as the
 paper's network, gets one node per chunk.
 """
+
+_PACKED_ENTRIES = 1 << 18
+"""So many are compressed at a time, so that they stay in a core's own cache until their error is measured."""
 
 Batch = Callable[[Sequence[Message], Sequence[Context]], list[Message] | None]
 
@@ -79,7 +84,7 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
     - evaluation, replies of weights, attacks after compression, or EF21 estimates on the server;
     - uncompressed buffers, non-finite updates, or a compressed global model that a node cannot decode;
     - nodes that hold state from an earlier run, or a run that has restarted training with another model;
-    - the compressor `Arraywise`, where each node chooses which arrays to send exactly.
+    - the compressor `Arraywise` on a model so large that a node encodes it in groups of arrays.
     """
     setup = setup_of(contexts[0].run_config)
     mods = _mods(setup)
@@ -94,7 +99,8 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
         return None
     model = wire.shared_tensors(record)
     layout = mods.compression.packing.layout(model)
-    if layout.uncompressed or any(isinstance(q, Arraywise) for q in mods.compression.packing.compressors):
+    is_arraywise = isinstance(mods.compression.packing.compressor, Arraywise)
+    if layout.uncompressed or (is_arraywise and len(blocks_of(layout.shapes).groups) > 1):
         return None
     replies: list[Message] = []
     states: list[_States] = []
@@ -183,39 +189,66 @@ def _answer(
     if isinstance(attack, UpdateAttack):
         attack.falsify(rows, partitions, server_round, seed)
     packing, feedback = compression.for_message(messages[0])
-    spans = packing.spans(layout, server_round)
     randomized = compression.packing.randomized
     rngs = [compression.generator(seed, server_round, p) if randomized else None for p in partitions]
     split = [
         hold_back(row, RESIDUAL.load(context.state, layout.dim, rows.dtype), layout.compressed)
         for row, context in (zip(rows, contexts, strict=True) if feedback else ())
     ]
-    packed = compression.pack(rows, [residual for residual, _ in split] or None, spans, rngs)
-    if packed.residuals is not None:
-        for kept, residual, (_, held) in zip(states, packed.residuals, split, strict=True):
-            kept[RESIDUAL.record] = RESIDUAL.kept(residual if held is None else residual + held)
+    residuals = [residual for residual, _ in split]
 
+    tells_release, bundles = wire.release.is_asked(messages[0].content), reads_bundles(messages[0].content)
     now, replies, order = time.time(), [], compression.report_norm
-    for i, (message, partition) in enumerate(zip(messages, partitions, strict=True)):
-        records: dict[str, ConfigRecord] = {}
-        if privacy is not None:
-            records.update(privacy.account(privacy.cost * cast(int, states[i][privacy.record]["replies"])))
-        if order is not None:
-            records[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(order): packed.norms[i]})
-        if (received := arrived[i]) is not None:
-            records[HELD] = received.held.record()
-            states[i].update(received.kept)  # last, as the mod does
-        arrays = {
-            span.name or wire.MODEL_ARRAY: wire.packed_fields(payload, span.compressor)
-            for span, payload in zip(spans, packed.payloads[i], strict=True)
-        }
-        metrics = _metrics(setup.problem.num_examples(partition))
-        delta_metric = {DELTA_METRIC: packed.deltas[i]} if packed.deltas and math.isfinite(packed.deltas[i]) else None
-        reply = quick_reply(message, arrays, metrics, records, now, more=delta_metric)
-        if isinstance(attack, Accomplice) and attack.lies(partition, server_round, seed):
-            mark(reply, partition)
-        replies.append(reply)
+    for run, spans in _prepared(packing.spans(layout, server_round), layout, model, rows, feedback=feedback):
+        packed = compression.pack(rows[run], residuals[run] or None, spans, rngs[run])
+        for j, i in enumerate(range(run.start, run.stop)):
+            if packed.residuals is not None:
+                residual, (_, held) = packed.residuals[j], split[i]
+                states[i][RESIDUAL.record] = RESIDUAL.kept(residual if held is None else residual + held)
+            records: dict[str, ConfigRecord] = {}
+            if privacy is not None:
+                records.update(privacy.account(privacy.cost * cast(int, states[i][privacy.record]["replies"])))
+            if order is not None:
+                records[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(order): packed.norms[j]})
+            if (received := arrived[i]) is not None:
+                records[HELD] = received.acknowledgement()
+                states[i].update(received.kept)  # last, as the mod does
+            arrays = {
+                span.name or wire.MODEL_ARRAY: wire.packed_fields(payload, span.compressor)
+                for span, payload in zip(spans, packed.payloads[j], strict=True)
+            }
+            metrics = _metrics(setup.problem.num_examples(partitions[i]))
+            delta_metric = {DELTA_METRIC: packed.deltas[j]} if packed.deltas and math.isfinite(packed.deltas[j]) else None
+            reply = quick_reply(messages[i], arrays, metrics, records, now, more=delta_metric)
+            if tells_release:
+                wire.release.answer(reply.content)
+            if bundles:
+                bundle_reply(reply)
+            if isinstance(attack, Accomplice) and attack.lies(partitions[i], server_round, seed):
+                mark(reply, partitions[i])
+            replies.append(reply)
     return replies, states
+
+
+def _prepared(
+    spans: Sequence[Span], layout: Layout, model: dict[str, Tensor], rows: Tensor, *, feedback: bool
+) -> Iterator[tuple[slice, Sequence[Span]]]:
+    """Yield runs of the updates ``rows`` to compress together, each with `Moved.prepare` of the ``spans``."""
+    slots = layout.compressed if any(isinstance(span.compressor, Arraywise) for span in spans) else ()
+
+    def moved_in(row: Values) -> dict[str, Slot]:
+        return {slot.name: slot for slot in slots if is_non_zero(row[slot.start : slot.stop])}
+
+    def values(slot: Slot) -> tuple[Values, Values]:
+        before = as_view(model[slot.name])
+        return before, before
+
+    step, stop = max(1, _PACKED_ENTRIES // layout.dim), 0
+    for moved, alike in itertools.groupby(rows.numpy(), moved_in):
+        first, stop = stop, stop + len([*alike])
+        prepared = Moved(layout, moved, values).prepare(spans, feedback=feedback)
+        for start in range(first, stop, step):
+            yield slice(start, min(start + step, stop)), prepared
 
 
 def _gradients(
@@ -230,17 +263,13 @@ def _gradients(
     """Write the flat gradients of the k nodes in ``partitions`` into ``rows``, (k, d). Attackers may use poisoned labels."""
     problem = setup.problem
     relabels = [_relabel(mods.attack, setup.scenario.seed, partition, server_round) for partition in partitions]
-    by_round = draws_minibatches(problem) or not getattr(problem, "batches_nodes", True)
-    if isinstance(problem, BatchedProblem) and len(partitions) > 1 and not by_round:
-        stacked = problem.gradients(partitions, model, relabels)
-        for slot in layout.compressed:
-            rows[:, slot.start : slot.stop] = stacked[slot.name].reshape(len(partitions), -1)
-        return
-    entries = rows.numpy()  # NumPy assigns to a small slice faster than torch
-    for row, partition, relabel in zip(entries, partitions, relabels, strict=True):
-        gradient = (
-            problem.train(partition, model, relabel, server_round) if by_round else problem.gradient(partition, model, relabel)
-        )
+    gradients: Iterable[dict[str, Tensor]]
+    if isinstance(problem, BatchedProblem):
+        gradients = problem.gradients(partitions, model, relabels, server_round)
+    else:
+        train = functools.partial(problem.train, round_=server_round) if draws_minibatches(problem) else problem.gradient
+        gradients = map(train, partitions, itertools.repeat(model), relabels)
+    for row, gradient in zip(rows.numpy(), gradients, strict=True):  # NumPy assigns to a small slice faster than torch
         for slot in layout.compressed:
             row[slot.start : slot.stop] = as_numpy(gradient[slot.name].detach().cpu()).ravel()
 

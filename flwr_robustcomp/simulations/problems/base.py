@@ -98,8 +98,10 @@ class FullBatch:
 class BatchedProblem(Protocol):
     """A problem that can compute the gradients of many nodes in one call, faster than one by one."""
 
-    def gradients(self, partitions: Sequence[int], model: dict[str, Tensor], relabels: Sequence[Relabel]) -> dict[str, Tensor]:
-        """Return the gradients of k nodes, each array stacked to shape (k, ...). They equal `gradient` up to rounding."""
+    def gradients(
+        self, partitions: Sequence[int], model: dict[str, Tensor], relabels: Sequence[Relabel], round_: int
+    ) -> list[dict[str, Tensor]]:
+        """Return what `Problem.train` gives for each of some nodes, bit for bit."""
 
 
 def draws_minibatches(problem: Problem) -> bool:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Literal, get_args
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 from torch.nn import functional
@@ -22,13 +24,14 @@ from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.randomness import generator, seeded_torch
 from flwr_robustcomp.simulations.problems.augmentation import Augmentation
 from flwr_robustcomp.simulations.problems.base import Relabel, root_sample, stamped, true_labels
+from flwr_robustcomp.simulations.problems.dense_networks import can_stack, stacked_gradients, stacks_of
 from flwr_robustcomp.simulations.problems.hub import is_hub_name, load_hub
 from flwr_robustcomp.simulations.problems.images import Split
 from flwr_robustcomp.simulations.problems.models import MODELS, ModelSpec, device_of, make_model
 from flwr_robustcomp.simulations.problems.partition import PartitionSpec, partition
 from flwr_robustcomp.simulations.problems.sites import Sites, load_sites
 from flwr_robustcomp.simulations.problems.sources import SOURCES, load_images
-from flwr_robustcomp.simulations.problems.training import LocalSGD, SecondOrderStep, gradient, local_weights, stacked_gradients
+from flwr_robustcomp.simulations.problems.training import LocalSGD, SecondOrderStep, gradient, local_weights
 from flwr_robustcomp.simulations.problems.weights import load, load_saved, state_of
 
 __all__ = ["Classification", "Training"]
@@ -38,13 +41,10 @@ Training = Literal["gradient", "minibatch", "local", "newton", "cubic"]
 
 LossName = Literal["cross-entropy", "logit-adjusted"]
 
+Batch = npt.NDArray[np.int64] | slice
+"""The places of some examples among a node's own."""
+
 _EVALUATED_AT_ONCE = 1000
-
-_MOST_STACKED = 1 << 15
-"""The gradients of many nodes come from one call for dense networks of up to so many weights.
-
-Larger ones gain nothing. Nor do convolutions, which would also round otherwise than in a single node's call.
-"""
 
 
 class Classification:
@@ -213,12 +213,11 @@ class Classification:
         self._buffers = frozenset(name for name, _ in module.named_buffers() if name in self._initial)
         self._unsaved = {name: own.clone() for name, own in module.named_buffers() if name not in self._initial}
         self._frozen = {name: self._initial[name] for name, own in module.named_parameters() if not own.requires_grad}
-        self.batches_nodes = model in ("mlp", "logistic") and Layout.of(self._initial).dim <= _MOST_STACKED
+        self._stacks = model in ("mlp", "logistic") and loss == "cross-entropy" and can_stack(self._initial)
         if loss == "logit-adjusted":
             self._prior = torch.bincount(self._images.train.labels, minlength=self._images.classes).clamp(min=1)
-            self.batches_nodes = False  # each node has a loss of its own
         self._aside = frozenset(slot.name for slot in Layout.of(self._initial).uncompressed)
-        self._shares = [torch.from_numpy(share) for share in shares]
+        self._shares = shares
         self._held: dict[int, Split] = {}
         self._evaluated = [
             _some(split, eval_examples, generator(seed, f"evaluated {name}"))
@@ -242,6 +241,8 @@ class Classification:
         Buffers have no gradient. A buffer's entry is its value after the forward pass or, if the buffer is to be compressed,
         its old value minus that value.
         """
+        if self._stacks:
+            return self._stacked([partition], model, [relabel], [slice(None)])[0]
         with self._seeded("gradient", round_=self._round, partition=partition):
             return self._gradient(model, *self._own(partition, relabel))
 
@@ -260,7 +261,7 @@ class Classification:
         return logit_adjusted_loss(labels, self.classes, self._prior)
 
     def _gradient(
-        self, model: dict[str, Tensor], images: Tensor, labels: Tensor, batch: Tensor | slice = slice(None)
+        self, model: dict[str, Tensor], images: Tensor, labels: Tensor, batch: Batch = slice(None)
     ) -> dict[str, Tensor]:
         self._set_mode(training=True)
         update = gradient(self._module, self._prepared(model), images[batch], labels[batch], self._loss(labels))
@@ -268,31 +269,37 @@ class Classification:
             update[name] = model[name].to(update[name].device) - update[name]
         return {name: tensor.cpu() for name, tensor in update.items()}
 
-    def gradients(self, partitions: Sequence[int], model: dict[str, Tensor], relabels: Sequence[Relabel]) -> dict[str, Tensor]:
-        """Return k nodes' gradients, stacked to (k, ...). Nodes of equal data size are batched if the model has no buffers."""
-        by_size: dict[int, list[int]] = {}
-        for place, number in enumerate(partitions):
-            by_size.setdefault(self.num_examples(number), []).append(place)
-        stacked = {
-            name: torch.empty(len(partitions), *tensor.shape, dtype=tensor.dtype, device="cpu")
-            for name, tensor in model.items()
-        }
-        placed = self._prepared(model)
-        self._set_mode(training=True)
-        for places in by_size.values():
-            if self._buffers or len(places) == 1 or not self.batches_nodes:
-                for place in places:
-                    for name, tensor in self.gradient(partitions[place], model, relabels[place]).items():
-                        stacked[name][place] = tensor
-                continue
-            batches = [self._own(partitions[place], relabels[place]) for place in places]
-            images, labels = (torch.stack(part) for part in zip(*batches, strict=True))  # (k, n, ...), (k, n)
-            gradients = stacked_gradients(self._module, placed, images, labels)
-            if len(places) == len(partitions):
-                return {name: gradients[name].cpu() for name in model}
-            for name, tensor in gradients.items():
-                stacked[name][places] = tensor.cpu()
-        return stacked
+    def gradients(
+        self, partitions: Sequence[int], model: dict[str, Tensor], relabels: Sequence[Relabel], round_: int
+    ) -> list[dict[str, Tensor]]:
+        """Return what `train` gives for each of some nodes that reply with gradients."""
+        if not self._stacks or type(self) is not Classification:  # a subclass may train otherwise
+            return [self.train(number, model, relabel, round_) for number, relabel in zip(partitions, relabels, strict=True)]
+        batches = [self._minibatch(number, round_) if self.minibatches else slice(None) for number in partitions]
+        return self._stacked(partitions, model, relabels, batches)
+
+    def _stacked(
+        self, partitions: Sequence[int], model: dict[str, Tensor], relabels: Sequence[Relabel], batches: Sequence[Batch]
+    ) -> list[dict[str, Tensor]]:
+        """Return a dense network's gradient on a batch of each node's examples. Batches of one size share a call."""
+        load(self._module, self._prepared(model))
+        rows = [self._shares[number][batch] for number, batch in zip(partitions, batches, strict=True)]
+        gradients: list[dict[str, Tensor]] = [{} for _ in partitions]
+        for size, places in stacks_of([*map(len, rows)], math.prod(self._images.shape)):
+            examples = self._images.train.take(np.concatenate([rows[place] for place in places]))
+            images = self._pixels(examples.pixels).reshape(-1, size, *self._images.shape)
+            labels = examples.labels.to(self._device).view(-1, size)
+            for i, place in enumerate(places):
+                if relabels[place] is not true_labels:
+                    images[i], labels[i] = (part[batches[place]] for part in self._own(partitions[place], relabels[place]))
+            for name, stacked in stacked_gradients(self._module, images, labels).items():
+                for place, array in zip(places, stacked.cpu().unbind(), strict=True):
+                    gradients[place][name] = array
+        return gradients
+
+    def _minibatch(self, partition: int, round_: int) -> Batch:
+        rng = generator(self._seed, "minibatches", round_=round_, partition=partition)
+        return rng.permutation(self.num_examples(partition))[: self._sgd.batch_size]
 
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
         """Train on a node's data as the ``training`` setting says; return a gradient, or the new weights and buffers."""
@@ -302,16 +309,17 @@ class Classification:
                 return self.gradient(partition, model, relabel)
             finally:
                 self._round = 0
-        rng = generator(self._seed, "minibatches", round_=round_, partition=partition)
         with self._seeded("local training", round_=round_, partition=partition):
-            if self.minibatches:
-                split = self._split_of(partition)
-                drawn = torch.from_numpy(rng.permutation(len(split))[: self._sgd.batch_size])
-                if relabel is true_labels and self._prior is None:  # then nothing reads the node's other examples
-                    batch = split.take(drawn)
-                    return self._gradient(model, self._pixels(batch.pixels), batch.labels.to(self._device))
-                return self._gradient(model, *self._own(partition, relabel), drawn.to(self._device))
-            return self._trained(model, self._split_of(partition), relabel, rng, self._sgd, round_)
+            if not self.minibatches:
+                rng = generator(self._seed, "minibatches", round_=round_, partition=partition)
+                return self._trained(model, self._split_of(partition), relabel, rng, self._sgd, round_)
+            drawn = self._minibatch(partition, round_)
+            if self._stacks:
+                return self._stacked([partition], model, [relabel], [drawn])[0]
+            if relabel is true_labels and self._prior is None:  # then nothing reads the node's other examples
+                batch = self._images.train.take(self._shares[partition][drawn])
+                return self._gradient(model, self._pixels(batch.pixels), batch.labels.to(self._device))
+            return self._gradient(model, *self._own(partition, relabel), drawn)
 
     def _trained(
         self, model: dict[str, Tensor], split: Split, relabel: Relabel, rng: np.random.Generator, sgd: LocalSGD, round_: int
@@ -352,7 +360,7 @@ class Classification:
     def attackers_sample(self, samples: int, relabel: Relabel) -> tuple[torch.nn.Module, Tensor, Tensor]:
         """Return the network, and the images and labels of up to ``samples`` training examples that ``relabel`` may poison."""
         rows = generator(self._seed, "attackers' sample").permutation(len(self._images.train))[:samples]
-        sample = self._images.train.take(torch.from_numpy(rows))
+        sample = self._images.train.take(rows)
         labels = relabel(sample.labels, self._images.classes).to(self._device)
         return self._module, stamped(self._pixels(sample.pixels), relabel), labels
 
@@ -450,7 +458,7 @@ def _sites(
 def _some(split: Split, count: int | None, rng: np.random.Generator) -> Split:
     if count is None or count >= len(split):
         return split
-    return split.take(torch.from_numpy(rng.permutation(len(split))[:count]))
+    return split.take(rng.permutation(len(split))[:count])
 
 
 def _device(name: str) -> torch.device:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import functools
 from dataclasses import dataclass
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
@@ -32,9 +34,10 @@ class Split:
         """Return the number of images."""
         return len(self.labels)
 
-    def take(self, index: Tensor) -> Split:
+    def take(self, index: Tensor | npt.ArrayLike) -> Split:
         """Return the images and labels at ``index``, in that order."""
-        return Split(self.pixels[index], self.labels[index])
+        rows = np.asarray(index)  # NumPy copies whole images, and torch each pixel
+        return Split(torch.from_numpy(self.pixels.numpy()[rows]), torch.from_numpy(self.labels.numpy()[rows]))
 
 
 @dataclass(frozen=True)

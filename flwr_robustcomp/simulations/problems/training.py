@@ -12,7 +12,7 @@ from typing import Literal
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call, grad, vmap
+from torch.func import functional_call
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
@@ -24,7 +24,7 @@ from flwr_robustcomp.clients.second_order.newton import check_newton
 from flwr_robustcomp.errors import require, require_one_of
 from flwr_robustcomp.simulations.problems.weights import by_place, load, state_of
 
-__all__ = ["LocalSGD", "SecondOrderStep", "gradient", "local_weights", "stacked_gradients"]
+__all__ = ["LocalSGD", "SecondOrderStep", "gradient", "local_weights"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,20 +95,6 @@ def _derivative(tensor: Tensor) -> Tensor:
     if tensor.grad is None:
         return torch.zeros_like(tensor)
     return tensor.grad.to_dense()
-
-
-def stacked_gradients(module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
-    """Return the gradients of k nodes with n images each, stacked to shape (k, ...), from one vmapped call.
-
-    ``images`` has shape (k, n, channels, height, width), and ``labels`` shape (k, n). ``module`` must have no buffers, because
-    vmap cannot return batch statistics per node. The results equal those of `gradient` up to rounding.
-    """
-
-    def loss(weights: dict[str, Tensor], inputs: Tensor, truth: Tensor) -> Tensor:
-        return functional.cross_entropy(functional_call(module, weights, (inputs,)), truth)
-
-    gradients: dict[str, Tensor] = vmap(grad(loss), in_dims=(None, 0, 0))(dict(model), images, labels)
-    return gradients
 
 
 def local_weights(

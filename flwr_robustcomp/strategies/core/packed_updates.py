@@ -62,6 +62,10 @@ class PackedUpdates:
         """The updates' folding. They are decoded only to its coordinates, so strata are those of its folded shapes."""
         return folding_of(self.layout, self.spans, self.payloads[0])
 
+    @property
+    def _dtype(self) -> np.dtype[np.floating]:
+        return np.dtype(f"f{self.layout.working_dtype.itemsize}")
+
     def take(self, rows: npt.NDArray[np.intp]) -> PackedUpdates:
         """Return the updates at these rows."""
         return replace(self, payloads=[self.payloads[row] for row in rows.tolist()], factors=self.factors[rows])
@@ -83,14 +87,13 @@ class PackedUpdates:
 
     def _by_stratum(self, strata: Sequence[Stratum]) -> Iterator[tuple[Windows | DecodedWindows, int, Sequence[slice]]]:
         """Yield the decoder of each stratum's span, the index of its array within that span, and its ranges."""
-        dtype = np.dtype(f"f{self.layout.working_dtype.itemsize}")
         whole = self.spans[0].name is None
         for index, span in enumerate(self.spans):
             arrays = slice(0, len(self.layout.shapes)) if whole else slice(index, index + 1)
             if not any(arrays.start <= stratum.array < arrays.stop for stratum in strata):
                 continue
             packed = PackedArrays(span.compressor, [payloads[index] for payloads in self.payloads], self.layout.shapes[arrays])
-            windows = packed.windows(self.factors[:, arrays], dtype, strict=True)
+            windows = packed.windows(self.factors[:, arrays], self._dtype, strict=True)
             for stratum in strata:
                 if arrays.start <= stratum.array < arrays.stop:
                     yield windows, stratum.array - arrays.start, stratum.ranges
@@ -111,8 +114,13 @@ class PackedUpdates:
         reader = self.decoded([stratum for stratum, _, _ in sources])
         parts = []
         for stratum, columns, factors in sources:
-            values = np.concatenate([next(reader).copy() for _ in stratum.ranges], axis=1)
-            parts.append(values.take(columns, axis=1) * factors)
+            values = np.empty((len(self), sum(part.stop - part.start for part in stratum.ranges)), self._dtype)
+            start = 0
+            for part in stratum.ranges:
+                values[:, start : (start := start + part.stop - part.start)] = next(reader)
+            taken = values.take(columns, axis=1)
+            taken *= factors
+            parts.append(taken)
         return np.concatenate(parts, axis=1)
 
     def decoded_rows(self, rows: Mapping[int, range]) -> Iterator[Floats]:

@@ -7,7 +7,6 @@ import hashlib
 import itertools
 import math
 import operator
-from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -469,10 +468,21 @@ def by_content(updates: Sequence[Update], *, private: bool = False) -> list[Upda
     if private:
         return sorted(updates, key=functools.partial(_digest, sampled=False))
     digests = [_digest(update, sampled=True) for update in updates]
-    counts = Counter(digests)
-    digests = [_digest(update, sampled=False) if counts[key] > 1 else key for key, update in zip(digests, updates, strict=True)]
+    colliding: dict[bytes, list[int]] = {}
+    for i, key in enumerate(digests):
+        colliding.setdefault(key, []).append(i)
+    for first, *others in colliding.values():
+        if others:
+            digests[first] = _digest(updates[first], sampled=False)
+        for i in others:  # colluders send the same bytes, which are compared ten times as fast as they are hashed
+            digests[i] = digests[first] if _same_bodies(updates[i], updates[first]) else _digest(updates[i], sampled=False)
     salt = hashlib.sha256(b"".join(sorted(digests))).digest()
     return [updates[i] for i in sorted(range(len(updates)), key=lambda i: hashlib.sha256(salt + digests[i]).digest())]
+
+
+def _same_bodies(first: Update, second: Update) -> bool:
+    bodies = ([np.frombuffer(payload.body, np.uint8) for payload in update.payloads] for update in (first, second))
+    return all(map(np.array_equal, *bodies))
 
 
 def _digest(update: Update, *, sampled: bool) -> bytes:

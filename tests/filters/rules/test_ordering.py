@@ -25,6 +25,15 @@ def test_columns_are_sorted_as_numpy_does_and_the_input_stays(dtype):
         np.testing.assert_array_equal(values, before)
 
 
+@pytest.mark.parametrize("k", range(3, 35))
+def test_a_selection_has_the_middle_values_with_their_extremes_in_place(k):
+    values = np.random.default_rng(k).choice([np.nan, np.inf, *range(k)], (k, 2000))
+    for cut in range(1, (k + 1) // 2):
+        middle, wanted = (rows[cut:-cut] for rows in (sorted_columns(values, cut), np.sort(values, axis=0)))
+        np.testing.assert_array_equal(np.sort(middle, axis=0), wanted)
+        np.testing.assert_array_equal(middle[[0, -1]], wanted[[0, -1]])
+
+
 def test_the_mass_counts_values_that_tie_at_the_boundary_as_kept():
     means, mass = trimmed_columns(np.array([[1.0, -7.0], [1.0, 2.0], [4.0, 3.0]]), 1)
     assert means.tolist() == [1.0, 2.0]

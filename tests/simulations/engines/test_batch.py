@@ -15,10 +15,11 @@ from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.state.training import RUN
 from flwr_robustcomp.compressors import COMPRESSORS
-from flwr_robustcomp.simulations import InProcessGrid, Scenario
+from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario
 from flwr_robustcomp.simulations.app import client_app
 from flwr_robustcomp.simulations.engines import batch
 from flwr_robustcomp.simulations.engines.batch import train_batch
+from flwr_robustcomp.simulations.engines.shard import NodeShard
 from flwr_robustcomp.simulations.problems import LeastSquares
 from flwr_robustcomp.wire.downlink.records import HELD, RESEND
 from flwr_robustcomp.wire.flower.quick_reply import quick_reply
@@ -66,7 +67,7 @@ def _assert_same(scenario: Scenario) -> list[Any]:
     one_by_one, kept, calls = _play(scenario, batched=False)
     assert not any(calls)
     batched, kept_in_batch, calls = _play(scenario, batched=True)
-    assert calls == [scenario.compressor.name != "arraywise" and scenario.attack.name not in NEED_THE_NODE] * ROUNDS
+    assert calls == [scenario.attack.name not in NEED_THE_NODE] * ROUNDS
     assert batched == one_by_one
     assert kept_in_batch == kept
     assert len(kept) == scenario.nodes
@@ -129,6 +130,37 @@ def test_private_replies(attack: str) -> None:
     assert calls == [True, True, False]  # the last is one too many, and each node says so itself
     assert replies == _play(scenario, batched=False)[0]
     assert all("budget is spent" in reply[6] for reply in replies[-1])
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"compressor": {"name": "arraywise", "bits": "auto"}, "attack": "little-is-enough"},
+        {"error_feedback": True, "attack": {"name": "scaling", "factor": 0.0}},
+        {"granularity": "array", "attack": "flipped-labels"},
+    ],
+    ids=["two bits", "auto", "nodes that move nothing", "by array"],
+)
+def test_the_default_gets_the_same_replies_from_a_batch_as_from_each_node(changes, monkeypatch):
+    problem = {"name": "classification", "hidden": 300, "training": "minibatch", "eval_examples": 8}  # enough to be quantised
+    defended = {"name": "robust-compressed", "trim": 2, "step_size": 0.1}
+    fields = {"problem": problem, "compressor": "arraywise", "downlink": "auto", "strategy": defended, "rounds": 4}
+    scenario = Scenario.parse(SMALL | fields | changes)
+    handle_all, replies, batches = NodeShard.handle_all, [], []
+
+    def noted(shard, messages):
+        answers = handle_all(shard, messages)
+        replies.extend(dict((key, rest) for key, *rest in reply[-1]) for reply in snapshot(answers))
+        return answers
+
+    monkeypatch.setattr(NodeShard, "handle_all", noted)
+    monkeypatch.setattr(client_app, "batch", lambda *nodes: batches.append(train_batch(*nodes)) or batches[-1])
+    batched = run_scenario(scenario), replies.copy()
+    assert len(batches) == 4 and all(batches)
+    replies.clear()
+    monkeypatch.setattr(client_app, "batch", lambda *nodes: None)
+    assert (run_scenario(scenario), replies) == batched
 
 
 def test_messages_of_one_shard_may_come_in_any_order() -> None:

@@ -32,10 +32,10 @@ def test_every_kind_of_training_follows_the_nodes_mix_less(training):
 
 def test_gradients_that_are_computed_together_have_each_nodes_own_loss():
     problem = Classification(4, 0, partition="shards", samples=400, hidden=8, loss="logit-adjusted", device="cpu")
-    together = problem.gradients(range(4), problem.initial(), [unchanged] * 4)
+    together = problem.gradients(range(4), problem.initial(), [unchanged] * 4, 1)
     for node in range(4):
         alone = problem.gradient(node, problem.initial(), unchanged)
-        torch.testing.assert_close({name: stacked[node] for name, stacked in together.items()}, alone)
+        torch.testing.assert_close(together[node], alone)
 
 
 def test_the_reported_loss_is_the_plain_one():

@@ -12,6 +12,7 @@ from torch.nn import functional
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.problems import Classification
+from flwr_robustcomp.simulations.problems.base import true_labels
 from flwr_robustcomp.simulations.problems.models import MODELS, ModelSpec, make_model
 from flwr_robustcomp.simulations.scenario.setup import check_components, make_problem
 
@@ -24,26 +25,49 @@ def shifted(labels: Tensor, classes: int) -> Tensor:
     return classes - 1 - labels
 
 
-@pytest.mark.parametrize("model", ["mlp", "logistic", "cnn"])
-def test_stacked_gradients_are_those_of_one_by_one(model: str) -> None:
-    problem = Classification(7, 0, model=model, hidden=12, width=4, device="cpu")
-    weights, partitions = problem.initial(), [0, 3, 6, 5]
-    relabels = [same, shifted, same, same]
-    stacked = problem.gradients(partitions, weights, relabels)
-    for place, (partition, relabel) in enumerate(zip(partitions, relabels, strict=True)):
-        alone = problem.gradient(partition, weights, relabel)
-        assert alone.keys() == weights.keys()
-        for name, expected in alone.items():
-            scale = float(expected.abs().max())
-            torch.testing.assert_close(stacked[name][place], expected, rtol=1e-5, atol=1e-6 * scale)
-
-
-def test_a_convolutions_gradient_has_the_same_bits_beside_any_other_nodes():
-    problem = Classification(20, 0, model="cnn", device="cpu")
+def _assert_as_alone(problem, partitions, relabels):
     weights = problem.initial()
-    stacked = problem.gradients(range(20), weights, [same] * 20)
-    for partition in (0, 19):
-        assert all(stacked[name][partition].equal(alone) for name, alone in problem.gradient(partition, weights, same).items())
+    together = problem.gradients(partitions, weights, relabels, 3)
+    for found, partition, relabel in zip(together, partitions, relabels, strict=True):
+        assert list(found) == list(weights)
+        torch.testing.assert_close(found, problem.train(partition, weights, relabel, 3), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("training", ["gradient", "minibatch"])
+@pytest.mark.parametrize("model", ["mlp", "logistic", "cnn"])
+def test_a_gradient_has_the_same_bits_beside_any_other_nodes(model, training):
+    problem = Classification(7, 0, model=model, hidden=12, width=4, training=training, device="cpu")
+    _assert_as_alone(problem, [0, 3, 6, 5], [same, shifted, same, same])
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_that_holds_for_dense_networks_and_nodes_of_any_size(seed, tmp_path):
+    rng = np.random.default_rng(seed)
+    features, hidden, classes, size = (
+        int(rng.choice(sizes)) for sizes in ([1, 13, 64, 300], [1, 7, 100], [2, 3, 10], [1, 3, 89])
+    )
+    rows = [",".join(map(str, [i % classes, *rng.random(features)])) for i in range(700)]
+    (tmp_path / "table.csv").write_text("\n".join([",".join(["y", *(f"x{i}" for i in range(features))]), *rows]))
+    table = {"data": "csv", "data_dir": str(tmp_path / "table.csv"), "label": "y"}
+    problem = Classification(5, 0, hidden=hidden, partition="sizes", sizes=[size, 9, size, size, 9], device="cpu", **table)
+    _assert_as_alone(problem, range(5), [same] * 5)
+
+
+@pytest.mark.parametrize("model", ["mlp", "logistic"])
+@pytest.mark.parametrize("relabel", [true_labels, shifted])
+def test_a_stacked_minibatch_gives_the_gradient_of_the_plain_module(model, relabel):
+    stacked, plain = (Classification(7, 0, model=model, hidden=12, training="minibatch", batch_size=5) for _ in range(2))
+    assert stacked._stacks
+    plain._stacks = False
+    torch.testing.assert_close(*(problem.gradients([1, 4], plain.initial(), [relabel] * 2, 2) for problem in (stacked, plain)))
+
+
+def test_a_subclass_trains_in_its_own_way_beside_other_nodes_too():
+    class Halved(Classification):
+        def train(self, *arguments):
+            return {name: array / 2 for name, array in super().train(*arguments).items()}
+
+    _assert_as_alone(Halved(4, 0, hidden=12, device="cpu"), range(4), [same] * 4)
 
 
 @pytest.mark.parametrize("model", MODELS)
@@ -52,16 +76,6 @@ def test_a_built_in_network_draws_no_random_numbers(model):
     state = torch.get_rng_state()
     problem.evaluate(problem.train(0, problem.initial(), same, 1))
     assert torch.get_rng_state().equal(state)
-
-
-def test_stacked_gradients_of_unequal_nodes_are_those_of_one_by_one() -> None:
-    problem = Classification(4, 0, model="logistic", partition="sizes", sizes=[5, 9, 5, 2], device="cpu")
-    assert [problem.num_examples(i) for i in range(4)] == [5, 9, 5, 2]
-    weights = problem.initial()
-    stacked = problem.gradients([0, 1, 2, 3], weights, [same] * 4)
-    for partition in range(4):
-        for name, expected in problem.gradient(partition, weights, same).items():
-            torch.testing.assert_close(stacked[name][partition], expected, rtol=1e-5, atol=1e-6)
 
 
 def test_the_gradient_is_autograd_of_the_mean_cross_entropy() -> None:

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
 from flwr_robustcomp.compressors.coding.values import as_tensor
+from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.filters.similarity import robust_deviation
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, draw_blocks
@@ -80,7 +81,8 @@ class _CoordinateSample(NamedTuple):
         factors = np.ones((len(updates), len(round_.layout.shapes)))
         packed = PackedUpdates(round_.layout, round_.spans, [update.payloads for update in updates], factors)
         places = dict(self._by_array(round_))
-        return self._scaled(np.vstack([batch.decoded_at(places) for batch in packed.batches()]))
+        batches = [batch.decoded_at(places) for batch in packed.batches()]
+        return self._scaled(batches[0] if len(batches) == 1 else np.vstack(batches))
 
     def _by_array(self, round_: Round) -> Iterator[tuple[int, Integers]]:
         """Yield the index of each array in the sample, and the places within it."""
@@ -94,7 +96,8 @@ class _CoordinateSample(NamedTuple):
     def _scaled(self, values: Floats) -> Floats:
         scaled = values.astype(np.float32, copy=False)
         scaled *= self.scales
-        scaled[~(abs(scaled) < _LARGEST)] = 0
+        if not array_norm(scaled.ravel(), math.inf) < _LARGEST:
+            scaled[~(abs(scaled) < _LARGEST)] = 0
         return scaled
 
 

@@ -1,0 +1,69 @@
+"""`Moved`: the arrays that a node's training has changed, and which of them `Arraywise` must leave unquantised."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
+from flwr_robustcomp.compressors.coding.values import Values
+from flwr_robustcomp.compressors.packing.exact import fragility, replaced_arrays, unquantised_arrays
+from flwr_robustcomp.compressors.packing.layout import Layout, Slot
+from flwr_robustcomp.compressors.packing.packing import Span
+
+__all__ = ["Moved", "is_non_zero"]
+
+
+def is_non_zero(update: Values) -> bool:
+    """Whether an array's update has an entry other than zero."""
+    return bool(np.count_nonzero(update.reshape(-1)[:SMALL_ARRAY]) or update.any())  # the first entries settle most
+
+
+@dataclass(frozen=True)
+class Moved:
+    """The arrays of a model whose update is not zero.
+
+    Attributes
+    ----------
+    layout : Layout
+        That of the whole model.
+    slots : dict of str to Slot
+        The arrays that have moved, by name.
+    values : callable
+        Returns an array's values before and after training. If the app replies with an update, both are those before.
+    """
+
+    layout: Layout
+    slots: dict[str, Slot]
+    values: Callable[[Slot], tuple[Values, Values]]
+
+    def large(self) -> Iterator[tuple[str, Values, Values]]:
+        """Yield the name of each array that could be quantised, with its values before and after training."""
+        return ((name, *self.values(slot)) for name, slot in self.slots.items() if slot.stop - slot.start > SMALL_ARRAY)
+
+    def unquantised(self, bits: int) -> set[str]:
+        """Return the names of the arrays to send unquantised: small ones, and those that the noise of ``bits`` could ruin."""
+        shapes = {slot.name: slot.sides for slot in self.layout.compressed}
+        fragile = unquantised_arrays(shapes, self.slots, lambda name: fragility(*self.values(self.slots[name]), bits))
+        return fragile | replaced_arrays(self.large())
+
+    def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
+        """Return ``spans``, the separately compressed slices of the update, with their compressors adapted to this reply.
+
+        Only `Arraywise` compressors change: they learn which arrays to send unquantised, and whether error ``feedback`` is on.
+        """
+        widths = {span.compressor.planes for span in spans if isinstance(span.compressor, Arraywise)}
+        unquantised_by_bits = {bits: self.unquantised(bits) for bits in widths}
+
+        def prepared(span: Span) -> Span:
+            if not isinstance(span.compressor, Arraywise):
+                return span
+            names = [slot.name for slot in self.layout.compressed] if span.name is None else [span.name]
+            unquantised = unquantised_by_bits[span.compressor.planes]
+            compressor = span.compressor.for_feedback() if feedback else span.compressor
+            return replace(span, compressor=compressor.with_exact(i for i, name in enumerate(names) if name in unquantised))
+
+        return [prepared(span) for span in spans]
