@@ -55,18 +55,13 @@ def _rounded_bands(values: Values) -> Iterator[Values]:
     if dtype_name(values.dtype) == "bfloat16":
         yield from (band for (band,) in bands(values))
         return
-    carry, mask = _rounding_of(values)
+    has_low_bits = any(_float_bits(band).astype(np.uint16).any() for (band,) in bands(values))
     for (band,) in bands(values):
-        bits = _float_bits(band) + carry
-        bits &= mask
+        bits = _float_bits(band)
+        if has_low_bits:
+            bits = bits + 0x10000
+            bits &= 0xFFFE0000
         yield narrowed(bits.view(np.float32), dtype_name(values.dtype))
-
-
-def _rounding_of(values: Values) -> tuple[int, int]:
-    """Return what `nearest` adds to the bits of each float32, and the bits that it then keeps."""
-    if any(_float_bits(band).astype(np.uint16).any() for (band,) in bands(values)):
-        return 0x10000, 0xFFFE0000
-    return 0, 0xFFFF0000
 
 
 def _float_bits(values: Values) -> Values:

@@ -186,7 +186,8 @@ def values_in_bytes(flat: Tensor) -> memoryview:
 
 def values_view(body: bytes, dtype: torch.dtype) -> npt.NDArray[np.floating]:
     """View bytes as a float32 or float64 array for reading; copies only if they are misaligned."""
-    return np.require(np.frombuffer(body, f"<f{dtype.itemsize}"), requirements=["ALIGNED"])
+    values = np.frombuffer(body, f"<f{dtype.itemsize}")
+    return values if values.flags.aligned else values.copy()
 
 
 def values_from_bytes(body: bytes, dtype: torch.dtype) -> Tensor:

@@ -213,7 +213,7 @@ class Classification:
         self._buffers = frozenset(name for name, _ in module.named_buffers() if name in self._initial)
         self._unsaved = {name: own.clone() for name, own in module.named_buffers() if name not in self._initial}
         self._frozen = {name: self._initial[name] for name, own in module.named_parameters() if not own.requires_grad}
-        self._stacks = model in ("mlp", "logistic") and loss == "cross-entropy" and can_stack(self._initial)
+        self._stacks = model in ("mlp", "logistic") and loss == "cross-entropy" and can_stack(module)
         if loss == "logit-adjusted":
             self._prior = torch.bincount(self._images.train.labels, minlength=self._images.classes).clamp(min=1)
         self._aside = frozenset(slot.name for slot in Layout.of(self._initial).uncompressed)
@@ -288,12 +288,12 @@ class Classification:
         for size, places in stacks_of([*map(len, rows)], math.prod(self._images.shape)):
             examples = self._images.train.take(np.concatenate([rows[place] for place in places]))
             images = self._pixels(examples.pixels).reshape(-1, size, *self._images.shape)
-            labels = examples.labels.to(self._device).view(-1, size)
+            labels = examples.labels.view(-1, size)
             for i, place in enumerate(places):
                 if relabels[place] is not true_labels:
                     images[i], labels[i] = (part[batches[place]] for part in self._own(partitions[place], relabels[place]))
             for name, stacked in stacked_gradients(self._module, images, labels).items():
-                for place, array in zip(places, stacked.cpu().unbind(), strict=True):
+                for place, array in zip(places, stacked.unbind(), strict=True):
                     gradients[place][name] = array
         return gradients
 

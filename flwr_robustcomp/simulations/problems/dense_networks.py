@@ -6,7 +6,7 @@ matrix products, of the same shapes in any company. BLAS also rounds by the alig
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -24,12 +24,13 @@ _INPUTS = 1 << 20
 """The most inputs of several nodes in one call. More would leave the cache, and have no overhead worth sharing."""
 
 
-def can_stack(model: Mapping[str, Tensor]) -> bool:
+def can_stack(module: nn.Module) -> bool:
     """Whether `stacked_gradients` gives a node the same bits beside other nodes as alone.
 
-    A matrix with a single row or column would count as a vector for one node, and get another kernel.
+    A GPU may choose its kernel by the number of nodes. So does the CPU for a matrix with a single row or column.
     """
-    return all(min(array.shape) > 1 and array.numel() % _VECTOR == 0 for array in model.values() if array.ndim == 2)
+    matrices = [array for array in module.parameters() if array.ndim == 2]
+    return all(matrix.is_cpu and min(matrix.shape) > 1 and matrix.numel() % _VECTOR == 0 for matrix in matrices)
 
 
 def stacks_of(sizes: Sequence[int], features: int) -> Iterator[tuple[int, list[int]]]:

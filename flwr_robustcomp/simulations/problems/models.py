@@ -211,7 +211,7 @@ def _mlp(spec: ModelSpec, shape: tuple[int, int, int], classes: int) -> nn.Modul
 
 
 def _cnn(spec: ModelSpec, shape: tuple[int, int, int], classes: int) -> nn.Module:
-    """Return a CNN of two 3 x 3 convolutions with pooling, and a linear layer. It has no buffers, so nodes can be batched."""
+    """Return a CNN of two 3 x 3 convolutions with pooling, and a linear layer."""
     channels, height, width = shape
     require(height >= 4 and width >= 4, "problem.model", "cnn", f"one that takes images of {height} x {width} pixels")
     return nn.Sequential(

@@ -51,6 +51,13 @@ _BOTH_WAYS = {
 RUNS: dict[str, Scenario] = {
     "colluders": small(attack="under-threshold", compressor="qsgd", error_feedback=True),
     **{name: digits(attack=name, rounds=2) for name in ("search", "faint-backdoor", "boxed-backdoor", "neurotoxin")},
+    "minibatches": small(
+        problem={"name": "classification", "hidden": 300, "training": "minibatch", "batch_size": 5, "eval_examples": 8},
+        compressor="arraywise",
+        downlink="auto",
+        attack="little-is-enough",
+        strategy={"name": "robust-compressed", "trim": 2, "step_size": 0.1},
+    ),
     "weak-dp": digits(attack="fang-trimmed-mean", strategy="weak-dp", rounds=2),
     "drive": digits(compressor={"name": "drive", "seed": 3}, **_BY_ARRAY),
     "low-rank": digits(compressor={"name": "low-rank", "rank": 2, "method": "power"}, **_BY_ARRAY),

@@ -56,7 +56,9 @@ def test_that_holds_for_dense_networks_and_nodes_of_any_size(seed, tmp_path):
 @pytest.mark.parametrize("model", ["mlp", "logistic"])
 @pytest.mark.parametrize("relabel", [true_labels, shifted])
 def test_a_stacked_minibatch_gives_the_gradient_of_the_plain_module(model, relabel):
-    stacked, plain = (Classification(7, 0, model=model, hidden=12, training="minibatch", batch_size=5) for _ in range(2))
+    stacked, plain = (
+        Classification(7, 0, model=model, hidden=12, training="minibatch", batch_size=5, device="cpu") for _ in range(2)
+    )
     assert stacked._stacks
     plain._stacks = False
     torch.testing.assert_close(*(problem.gradients([1, 4], plain.initial(), [relabel] * 2, 2) for problem in (stacked, plain)))
