@@ -474,15 +474,14 @@ def by_content(updates: Sequence[Update], *, private: bool = False) -> list[Upda
     for first, *others in colliding.values():
         if others:
             digests[first] = _digest(updates[first], sampled=False)
-        for i in others:  # colluders send the same bytes, which are compared ten times as fast as they are hashed
+        for i in others:  # colluders send the same bytes, which are compared faster than they are hashed
             digests[i] = digests[first] if _same_bodies(updates[i], updates[first]) else _digest(updates[i], sampled=False)
     salt = hashlib.sha256(b"".join(sorted(digests))).digest()
     return [updates[i] for i in sorted(range(len(updates)), key=lambda i: hashlib.sha256(salt + digests[i]).digest())]
 
 
 def _same_bodies(first: Update, second: Update) -> bool:
-    bodies = ([np.frombuffer(payload.body, np.uint8) for payload in update.payloads] for update in (first, second))
-    return all(map(np.array_equal, *bodies))
+    return all(bytes(one.body) == bytes(other.body) for one, other in zip(first.payloads, second.payloads, strict=True))
 
 
 def _digest(update: Update, *, sampled: bool) -> bytes:
