@@ -165,7 +165,8 @@ def find_resumption(path: Path, *, run: str, initial: ArrayRecord, num_rounds: i
 def _require_same(path: Path, subject: str, current: str, saved: str) -> None:
     if current != saved:
         got = f"{str(path)!r} of {_short(saved)}"
-        raise ConfigurationError(f"checkpoint must be of this {subject} ({_short(current)}), got {got}")
+        remedy = "undo what you have changed since, or give another checkpoint folder"
+        raise ConfigurationError(f"checkpoint must be of this {subject} ({_short(current)}), got {got}: {remedy}")
 
 
 def _cast(model: ArrayRecord, like: ArrayRecord) -> ArrayRecord:

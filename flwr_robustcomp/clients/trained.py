@@ -105,12 +105,15 @@ class Trained:
                 self.arrays[slot.name] = npy.restored(npy.write(npy.Stored.of(filled, slot.dtype_name)), slot.app_dtype)
                 self._read.pop(slot.name, None)
 
-    @functools.cached_property
+    @property
     def moved(self) -> Moved:
-        """The arrays whose update is not zero."""
-        layout = self.exchange.layout
-        slots = {slot.name: slot for slot in layout.compressed if slot.name in self.arrays and self._has_moved(slot)}
-        return Moved(layout, slots, self._values)
+        """The arrays whose update is not zero. Keeping this would make a cycle, which holds the model until a collection."""
+        return Moved(self.exchange.layout, self._moved_slots, self._values)
+
+    @functools.cached_property
+    def _moved_slots(self) -> dict[str, Slot]:
+        slots = self.exchange.layout.compressed
+        return {slot.name: slot for slot in slots if slot.name in self.arrays and self._has_moved(slot)}
 
     def take_update(self, slots: Sequence[Slot], out: Values, *, keep_range: bool) -> None:
         """Write the update of the consecutive arrays ``slots`` into the zeroed vector ``out``, and free the replied arrays.

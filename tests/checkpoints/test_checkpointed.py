@@ -156,7 +156,9 @@ def test_the_apps_own_state_goes_along(tmp_path: Path) -> None:
 def test_another_run_strategy_or_model_is_refused_in_one_line(tmp_path: Path) -> None:
     play(Checkpointed(norm_threshold(), tmp_path, run="one"), rounds=1)
     before = (tmp_path / CHECKPOINT_FILE).read_bytes()
-    with pytest.raises(ConfigurationError, match=r"checkpoint must be of this run \('two'\), got .* of 'one'$"):
+    with pytest.raises(
+        ConfigurationError, match=r"checkpoint must be of this run \('two'\), got .* of 'one': .* another checkpoint folder$"
+    ):
         play(Checkpointed(norm_threshold(), tmp_path, run="two"))
     with pytest.raises(ConfigurationError, match=r"strategy was NormThreshold \(now RobustCompressed\)"):
         play(Checkpointed(with_momentum(), tmp_path, run="one"))

@@ -32,7 +32,8 @@ RoundRecord = dict[str, Any]
 
 - ``kept`` (the number of updates used), ``trimmed`` (the nodes that filters dropped), ``rejected`` (those with invalid
   replies), ``threshold`` (the largest kept norm), ``skipped`` (why the model was left as it was), and ``delta`` (the
-  compression's measured contraction factor).
+  compression's measured contraction factor). Below one bit, ``delta`` is usually negative, because an unbiased update
+  decodes to a longer vector.
 - ``bytes`` of the replies, ``bytes_sent`` to the nodes, and ``bytes_dense``, the downlink's size with the dense model.
   Where nodes evaluate, ``bytes_sent`` includes that download, whose dense size is ``bytes_dense_ahead``.
   ``forms`` counts the nodes per downlink encoding, and ``resent`` lists those sent the model again.

@@ -32,7 +32,7 @@ from flwr_robustcomp.clients import (
 from flwr_robustcomp.clients.incoming import ARRAYS, Received, Unreadable, bundle_reply, reads_bundles, receive
 from flwr_robustcomp.clients.mods.momentum import MOMENTUM
 from flwr_robustcomp.clients.moved import Moved, is_non_zero
-from flwr_robustcomp.clients.node import is_training, round_of
+from flwr_robustcomp.clients.node import clipping_norm, is_training, round_of
 from flwr_robustcomp.clients.state.residual import RESIDUAL, hold_back
 from flwr_robustcomp.clients.state.training import is_inherited, note_run
 from flwr_robustcomp.compressors import Arraywise
@@ -81,15 +81,16 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
 
     Batching does not support:
 
-    - evaluation, replies of weights, attacks after compression, or EF21 estimates on the server;
+    - evaluation, replies of weights, attacks after compression, a clipping norm, or EF21 estimates on the server;
     - uncompressed buffers, non-finite updates, or a compressed global model that a node cannot decode;
-    - nodes that hold state from an earlier run, or a run that has restarted training with another model;
+    - nodes that hold state from an earlier run, or a run that has restarted training or been rolled back;
     - the compressor `Arraywise` on a model so large that a node encodes it in groups of arrays.
     """
     setup = setup_of(contexts[0].run_config)
     mods = _mods(setup)
     content = messages[0].content
-    if ESTIMATE in content or wire.offer.offered(content, wire.offer.TRAINING) or any(map(is_inherited, contexts)):
+    starts_afresh = any(wire.offer.offered(content, key) for key in (wire.offer.TRAINING, wire.offer.BRANCH))
+    if ESTIMATE in content or starts_afresh or any(map(is_inherited, contexts)) or clipping_norm(messages[0]) is not None:
         return None
     arrived = _received(content, contexts)
     if arrived is None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import accumulate, pairwise
 from typing import NamedTuple, cast
 
 import numpy as np
@@ -114,10 +115,10 @@ class PackedUpdates:
         reader = self.decoded([stratum for stratum, _, _ in sources])
         parts = []
         for stratum, columns, factors in sources:
-            values = np.empty((len(self), sum(part.stop - part.start for part in stratum.ranges)), self._dtype)
-            start = 0
-            for part in stratum.ranges:
-                values[:, start : (start := start + part.stop - part.start)] = next(reader)
+            edges = [*accumulate((part.stop - part.start for part in stratum.ranges), initial=0)]
+            values = np.empty((len(self), edges[-1]), self._dtype)
+            for start, stop in pairwise(edges):
+                values[:, start:stop] = next(reader)
             taken = values.take(columns, axis=1)
             taken *= factors
             parts.append(taken)

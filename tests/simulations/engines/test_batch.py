@@ -1,19 +1,23 @@
 from __future__ import annotations
 
 import functools
+import gc
 import itertools
+import weakref
 from collections.abc import Sequence
 from typing import Any
 
 import pytest
 import torch
-from flwr.app import ArrayRecord, Context, Message
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message
 from flwr.clientapp import ClientApp
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
+from flwr_robustcomp.clients.node import CLIPPING_NORM
 from flwr_robustcomp.clients.state.training import RUN
+from flwr_robustcomp.clients.trained import Trained
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario
 from flwr_robustcomp.simulations.app import client_app
@@ -179,6 +183,33 @@ def test_an_adversary_behind_the_compressor_is_asked_one_by_one(attack: str) -> 
     replies, _, calls = _play(scenario, batched=True)
     assert calls == [False] * ROUNDS
     assert replies == _play(scenario, batched=False)[0]
+
+
+@pytest.mark.parametrize(("record", "fields"), [(wire.ROUND_RECORD, {wire.offer.BRANCH: "a"}), ("dp", {CLIPPING_NORM: 0.1})])
+def test_a_rollback_and_a_clipping_norm_are_left_to_the_mod(record, fields):
+    scenario, app = Scenario.parse({**SMALL, "compressor": "arraywise"}), Counted(batched=True)
+    with InProcessGrid(app, 10, run_config=scenario.to_run_config()) as grid:
+        messages = training_messages(scenario, grid)
+        messages[0].content[record] = ConfigRecord(fields)
+        assert not any(reply.has_error() for reply in grid.send_and_receive(messages))
+    assert app.calls == [False]
+
+
+def test_a_node_frees_what_it_has_trained_without_a_collection_of_cycles(monkeypatch):
+    taken, references = Trained.taken, []
+
+    def noted(*arguments, **options):
+        references.append(weakref.ref(trained := taken(*arguments, **options)))
+        return trained
+
+    monkeypatch.setattr(Trained, "taken", noted)
+    monkeypatch.setattr(client_app, "batch", lambda *nodes: None)
+    gc.disable()
+    try:
+        run_scenario(Scenario.parse({**SMALL, "compressor": "arraywise", "rounds": 1}))
+        assert [reference() is None for reference in references] == [True] * 10
+    finally:
+        gc.enable()
 
 
 def test_evaluation_is_not_batched() -> None:
