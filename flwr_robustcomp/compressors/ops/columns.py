@@ -20,7 +20,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.masks import Doubles
-from flwr_robustcomp.compressors.coding.values import as_numpy, values_in_bytes, values_view
+from flwr_robustcomp.compressors.coding.values import BAND, as_numpy, values_in_bytes, values_view
 from flwr_robustcomp.compressors.ops.norms import total
 from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_dtype, working_name
 
@@ -55,9 +55,6 @@ _BLOCK_BYTES = 32 << 20  # per block of columns; a rule allocates a second block
 
 NARROWEST = 1 << 14
 """Updates are decoded in coordinate ranges aligned to multiples of this, so that entropy decoding can start at each range."""
-
-_CACHED = 1 << 18
-"""So many entries of a block fit a core's cache."""
 
 Bytes = npt.NDArray[np.uint8]
 
@@ -148,7 +145,7 @@ class Columns:
     def blocks(self) -> Iterator[tuple[int, Tensor]]:
         """Decode the m vectors c coordinates at a time; yield (first coordinate, float32/64 tensor of shape (m, c))."""
         dtype = self.payloads[0].dtype
-        width = min(_block_width(len(self), dtype), max(NARROWEST, _CACHED // len(self))) // NARROWEST * NARROWEST
+        width = min(_block_width(len(self), dtype), max(NARROWEST, BAND // len(self))) // NARROWEST * NARROWEST
         if self.reader is not None and 0 < width < self.size:
             readers = [read for read in map(self.reader, self.payloads) if read is not None]
             if len(readers) == len(self):

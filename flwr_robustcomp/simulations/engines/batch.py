@@ -37,7 +37,7 @@ from flwr_robustcomp.clients.state.residual import RESIDUAL, hold_back
 from flwr_robustcomp.clients.state.training import is_inherited, note_run
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
-from flwr_robustcomp.compressors.coding.values import Values, as_numpy, as_view
+from flwr_robustcomp.compressors.coding.values import BAND, Values, as_numpy, as_view
 from flwr_robustcomp.compressors.packing.layout import Layout, Slot
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, Span
 from flwr_robustcomp.errors import ConfigurationError
@@ -57,9 +57,6 @@ _CHUNK_ENTRIES = 1 << 20
 Larger chunks are slower for large networks, and smaller chunks for small ones. A model of more than half this size, such as the
 paper's network, gets one node per chunk.
 """
-
-_PACKED_ENTRIES = 1 << 18
-"""So many are compressed at a time, so that they stay in a core's own cache until their error is measured."""
 
 Batch = Callable[[Sequence[Message], Sequence[Context]], list[Message] | None]
 
@@ -198,7 +195,8 @@ def _answer(
     ]
     residuals = [residual for residual, _ in split]
 
-    tells_release, bundles = wire.release.is_asked(messages[0].content), reads_bundles(messages[0].content)
+    tells_release = wire.release.is_asked(messages[0].content)
+    bundles = reads_bundles(messages[0].content)
     now, replies, order = time.time(), [], compression.report_norm
     for run, spans in _prepared(packing.spans(layout, server_round), layout, model, rows, feedback=feedback):
         packed = compression.pack(rows[run], residuals[run] or None, spans, rngs[run])
@@ -244,7 +242,8 @@ def _prepared(
         before = as_view(model[slot.name])
         return before, before
 
-    step, stop = max(1, _PACKED_ENTRIES // layout.dim), 0
+    step = max(1, BAND // layout.dim)  # so that the updates stay in the cache until their error is measured
+    stop = 0
     for moved, alike in itertools.groupby(rows.numpy(), moved_in):
         first, stop = stop, stop + len([*alike])
         prepared = Moved(layout, moved, values).prepare(spans, feedback=feedback)

@@ -1,7 +1,7 @@
 """The gradients of a dense network for several nodes at once, which share one pass through autograd.
 
 A node's gradient must not depend on the nodes beside it, or the engines would give different curves. So each node has its own
-matrix products, of the same shapes in any company. BLAS also rounds by the alignment of a matrix, which is kept equal too.
+matrix products, whose shapes depend on that node alone. BLAS also rounds by the alignment of a matrix, which is kept equal too.
 """
 
 from __future__ import annotations
@@ -53,7 +53,9 @@ def stacked_gradients(module: nn.Module, images: Tensor, labels: Tensor) -> dict
     k, n = labels.shape
     copies = {name: array.detach().expand(k, *array.shape).requires_grad_() for name, array in module.named_parameters()}
     x = images.flatten(2)
-    x = (functional.pad(x, (0, 0, 0, -n % _LINE)) if n % _LINE else x).mT  # (k, features, examples)
+    if n % _LINE:
+        x = functional.pad(x, (0, 0, 0, -n % _LINE))
+    x = x.mT  # (k, features, examples)
     for name, layer in module.named_children():
         if isinstance(layer, nn.Linear):
             x = torch.baddbmm(copies[f"{name}.bias"][:, :, None], copies[f"{name}.weight"], x)

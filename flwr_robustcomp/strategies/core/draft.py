@@ -15,14 +15,9 @@ __all__ = ["Draft"]
 
 
 class Draft:
-    """Collects a model's arrays. One that was computed in its `room` becomes an Array without a copy.
-
-    ``moves`` has the l2 distance of an array from the last model's, if whoever computed it knows that, and that it has not
-    overflowed. Whoever changes the array afterwards must remove the entry.
-    """
+    """Collects a model's arrays. One that was computed in its `room` becomes an Array without a copy."""
 
     def __init__(self) -> None:
-        self.moves: dict[str, float | None] = {}
         self._rooms: dict[str, tuple[Tensor, ArrayBuffer]] = {}
         self._arrays: dict[str, Array | ArrayBuffer] = {}
 

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.arraywise.folding import sampled_places
 from flwr_robustcomp.compressors.by_array import ArraySum, PackedArrays, Shapes, split_sum
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_view, bands, is_finite, widened
@@ -40,12 +39,6 @@ __all__ = [
     "stepped",
     "weighted_mean",
 ]
-
-_ABOVE_ROUNDING = 2.0**-16
-"""Rounding to float32 changes the length of a step by a few millionths if its entries are this share of the weights."""
-
-_SAFE_STEPS = (1e-30, 1e30)
-"""Between these, a step neither underflows in float32, nor takes the largest finite weight to infinity."""
 
 
 @dataclass(frozen=True)
@@ -111,17 +104,6 @@ class SumByArray:
     def dense(self) -> Tensor:
         """Return the whole sum as a new vector."""
         return torch.cat([self.take(number) for number in range(len(self.arrays))])
-
-    def move_of(self, weights: Tensor, number: int, factor: float) -> float | None:
-        """Return how far `subtracted_from` will move some float32 or float64 weights, if that needs no pass over them.
-
-        That is the step's own length, unless it could overflow, or the weights' rounding could take a part of it.
-        """
-        gain = abs(factor * self.scale)
-        length = gain * array_norm(self.arrays[number].folded)
-        largest = array_norm(weights.numpy().take(sampled_places(weights.numel())), math.inf)
-        shortest = _ABOVE_ROUNDING * max(largest, _SAFE_STEPS[0]) * math.sqrt(weights.numel())
-        return length if shortest < length < _SAFE_STEPS[1] and _SAFE_STEPS[0] < gain < _SAFE_STEPS[1] else None
 
     @np.errstate(over="ignore", invalid="ignore")  # a strategy refuses a step that is not finite
     def subtracted_from(self, weights: Tensor, number: int, factor: float, room: Tensor | None = None) -> Tensor:
@@ -286,15 +268,8 @@ def stepped(
     summed = _by_array(step)
     if summed is not None:
         names = [slot.name for slot in layout.compressed]
-
-        def moved(number: int, room: Tensor | None) -> Tensor:
-            name = names[number]
-            if draft is not None and room is not None:
-                draft.moves[name] = summed.move_of(model[name], number, step_size)
-            return summed.subtracted_from(model[name], number, step_size, room)
-
         arrays = kernels.streamed(
-            moved,
+            lambda i, room: summed.subtracted_from(model[names[i]], i, step_size, room),
             range(len(names)),
             layout.dim,
             room=lambda i: None if draft is None else draft.room(names[i], model[names[i]]),

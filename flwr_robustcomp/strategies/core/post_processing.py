@@ -93,7 +93,7 @@ class PostProcessor:
         """Put the repaired arrays into the draft. Return how far the compressed ones have moved; None if one is not finite."""
         distances = []
         for name, combined in arrays:
-            repaired = self._repaired(name, combined, draft.moves.get(name), pruned=pruned)
+            repaired = self._repaired(name, combined, pruned=pruned)
             if repaired is None:
                 return None
             after, moved = repaired
@@ -102,14 +102,13 @@ class PostProcessor:
                 distances.append(moved)
         return math.hypot(*distances)
 
-    def _repaired(self, name: str, combined: Tensor, moved: float | None, *, pruned: bool) -> tuple[Tensor, float] | None:
+    def _repaired(self, name: str, combined: Tensor, *, pruned: bool) -> tuple[Tensor, float] | None:
         """Return an array of the next model, and how far its finite entries have moved; None if it is not finite."""
         before = self.start[name]
         after = in_dtype_of(before, combined)
         if not after.is_floating_point():
             return after, 0.0
-        if moved is None:
-            moved = distance(as_view(after), as_view(before))
+        moved = distance(as_view(after), as_view(before))
         if not (math.isfinite(moved) or is_finite_model({name: after}, self.start)):
             after = torch.where(before.isinf() & after.isnan(), before, after)  # an optimiser subtracts a mask from itself
             if not is_finite_model({name: after}, self.start):

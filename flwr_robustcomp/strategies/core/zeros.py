@@ -27,7 +27,7 @@ class Zeros:
     def __init__(self, updates: Sequence[Update], request: RoundRequest) -> None:
         self._updates = updates
         self._request = request
-        self.pruned = {name for update in updates for name in update.zeros}
+        self._pruned = {name for update in updates for name in update.zeros}
         self._common: dict[str, Mask | None] = {}
 
     def in_mean(self, name: str, array: Tensor) -> Tensor:
@@ -43,7 +43,7 @@ class Zeros:
         return self.in_mean(name, array)
 
     def _common_zeros(self, name: str) -> Mask | None:
-        if name in self.pruned and name not in self._common:
+        if name in self._pruned and name not in self._common:
             self._common[name] = self._intersection(name)
         return self._common.get(name)
 

@@ -163,10 +163,7 @@ class KeptUpdates(AcceptedUpdates):
         """Yield the compressed arrays of the model after the defence's step, before `PostProcessor`. All reuse one buffer."""
         round_ = self.post_processor.round_
         arrays = stepped(self.post_processor.start, round_.layout, round_.spans, self.outcome.step, self.step_size, draft)
-        for name, array in arrays:
-            if draft is not None and name in self.zeros.pruned:
-                draft.moves.pop(name, None)
-            yield name, self.zeros.in_mean(name, array)
+        return ((name, self.zeros.in_mean(name, array)) for name, array in arrays)
 
     def mean(self) -> NextModel:
         """Return the next model: the current one minus the defence's aggregate. Raise `SkippedRound` if it overflows."""

@@ -40,7 +40,7 @@ def test_a_gradient_has_the_same_bits_beside_any_other_nodes(model, training):
     _assert_as_alone(problem, [0, 3, 6, 5], [same, shifted, same, same])
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(40))
 def test_that_holds_for_dense_networks_and_nodes_of_any_size(seed, tmp_path):
     rng = np.random.default_rng(seed)
     features, hidden, classes, size = (

@@ -11,7 +11,6 @@ from flwr_robustcomp import configured_mod, configured_strategy, wire
 from flwr_robustcomp.compressors.coding.values import BAND
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.core.draft import Draft
-from flwr_robustcomp.strategies.core.next_model import SumByArray
 
 ONES = torch.ones(2, BAND)
 
@@ -29,19 +28,6 @@ def test_a_repaired_array_takes_the_place_of_its_room():
     draft = Draft()
     draft.put("w", draft.room("w", ONES).fill_(-1).abs())
     assert wire.same_bytes(draft.finish()["w"], wire.to_array(ONES))
-
-
-@pytest.mark.parametrize("weight", [0.0, 1e-35, 1.0, 3e38, np.inf])
-def test_a_move_that_is_known_beforehand_is_the_true_one(weight):
-    rng = np.random.default_rng(0)
-    weights = torch.from_numpy(weight * rng.uniform(-1, 1, 10_000)).float()
-    step = SumByArray.of(rng.normal(size=10_000).astype(np.float32), ((10_000,),))
-    moves = {factor: step.move_of(weights, 0, factor) for factor in 10.0 ** np.arange(-46, 39)}
-    known = {factor: move for factor, move in moves.items() if move is not None}
-    assert bool(known) == (weight <= 1)
-    for factor, move in known.items():
-        true = step.subtracted_from(weights, 0, factor).double().dist(weights.double())
-        assert move == pytest.approx(float(true), rel=1e-5, abs=0)
 
 
 @pytest.mark.parametrize(("bits", "prunes"), [(2, False), (0.25, False), (2, True)])
