@@ -11,12 +11,23 @@ import unicodedata
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import filterfalse
 from pathlib import Path
 
 from flwr_robustcomp._internal.user_files import decode_text, read_bytes, user_path
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable
 
-__all__ = ["Table", "bare_numbers", "column_key", "is_missing", "is_number", "plain_text", "read_table", "read_text"]
+__all__ = [
+    "Table",
+    "bare_numbers",
+    "column_key",
+    "is_missing",
+    "is_number",
+    "non_numbers",
+    "plain_text",
+    "read_table",
+    "read_text",
+]
 
 _DELIMITERS = "\t;|,"
 """Candidate delimiters in order of preference. The comma is last because it may also be the decimal mark."""
@@ -40,6 +51,10 @@ _NUMBER = {
     mark: re.compile(rf"[+-]?(?=[{mark}]?\d)(\d*|[1-9]\d{{0,2}}([{other}{_GROUPING}]\d{{3}})+)([{mark}]\d*)?([eE][+-]?\d+)?")
     for mark, other in ((".", ","), (",", "."))
 }
+_SEPARATOR = {mark: re.compile(rf"[^\deE+\-{mark}]") for mark in _NUMBER}
+_PLAIN = re.compile(r"-?(?![1-9]\d{0,2}\.\d{3}(?!\d))\d{1,99}(?:\.\d*)?(?:[eE][+-]?\d\d?)?")
+"""Matches a finite number as programs write it, whose point cannot separate thousands. Such cells need no closer look."""
+
 _ROUND_THOUSANDS = re.compile(r"(\+?[1-9]\d{0,2})([.,])000")
 """Matches a number that is whole whether its mark is a decimal mark or a thousands separator."""
 
@@ -109,7 +124,8 @@ class Table:
         name, cells = self.columns[self.index(column)], self.texts(column)
         cells = bare_numbers(cells) if bare else cells
         marks = _proven_mark(cells, whole=whole) or self._decimal_marks
-        numbers: dict[str, float | None] = {}
+        plain = filter(_PLAIN.fullmatch, cells) if marks == "." and not whole else ()
+        numbers: dict[str, float | None] = {cell: float(cell) for cell in plain}
         for row, cell in enumerate(cells):
             if cell in numbers:
                 continue
@@ -224,12 +240,12 @@ def bare_numbers(cells: Sequence[str]) -> list[str]:
 
     The signs are kept if the column mixes different ones.
     """
-    distinct = set(cells)
+    distinct = set(filterfalse(_PLAIN.fullmatch, cells))
     one_unit = len({unit for cell in distinct for unit in _UNIT.findall(cell)}) == 1
     bare = {cell: "" if _NO_NUMBER.fullmatch(cell) else cell for cell in distinct}
     if one_unit:
         bare |= {cell: number for cell in distinct if is_number(number := _UNIT.sub("", cell, count=1))}
-    return [bare[cell] for cell in cells]
+    return [*map(bare.get, cells, cells)]
 
 
 def plain_text(text: str) -> str:
@@ -252,6 +268,11 @@ def is_missing(cell: str) -> bool:
 def is_number(cell: str) -> bool:
     """Return whether a cell is a finite number, with either decimal mark."""
     return any(_number(cell, mark) is not None for mark in _NUMBER)
+
+
+def non_numbers(cells: Iterable[str]) -> list[str]:
+    """Return the cells that are no finite numbers."""
+    return [*filterfalse(is_number, filterfalse(_PLAIN.fullmatch, cells))]
 
 
 def _delimiter(text: str) -> str:
@@ -307,12 +328,14 @@ def _number(cell: str, mark: str, *, whole: bool = False) -> float | None:
     cell = cell.replace("\u2212", "-")
     if not _NUMBER[mark].fullmatch(cell):
         return None
-    value = float(re.sub(rf"[^\deE+\-{mark}]", "", cell).replace(mark, "."))
+    value = float(_SEPARATOR[mark].sub("", cell).replace(mark, "."))
     return value if math.isfinite(value) and (value.is_integer() or not whole) else None
 
 
 def _proven_mark(cells: Iterable[str], *, whole: bool = False) -> str:
     """Return the decimal mark, "." or ",", under which more cells parse as numbers (as integers if ``whole``); "" for a tie."""
     marked = {cell for cell in cells if "." in cell or "," in cell}
-    votes = Counter(mark for cell in marked for mark in _NUMBER if _number(cell, mark, whole=whole) is not None)
+    doubtful = [*filterfalse(_PLAIN.fullmatch, marked)] if not whole else [*marked]
+    votes = Counter(mark for cell in doubtful for mark in _NUMBER if _number(cell, mark, whole=whole) is not None)
+    votes["."] += len(marked) - len(doubtful)
     return "" if votes["."] == votes[","] else votes.most_common(1)[0][0]

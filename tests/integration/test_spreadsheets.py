@@ -1,8 +1,11 @@
 """CSV files from spreadsheets."""
 
+import re
+
 import numpy as np
 import pytest
 
+from flwr_robustcomp._internal import tables
 from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.problems.arrays import images_from_arrays
@@ -32,6 +35,26 @@ def test_every_dialect_gives_the_same_values(tmp_path, text, encoding):
 def test_a_file_without_a_header_keeps_its_first_row_and_its_positions(tmp_path):
     table = table_of(tmp_path, "Title\n,7;;;\n1,5;;2;3\n", header=None)
     assert (table.numbers(0), table.numbers("3"), table.lines) == ([0.7, 1.5], [None, 2], [2, 3])
+
+
+def test_plain_numbers_are_read_as_any_others(tmp_path, monkeypatch):
+    words = ["7", "-0", "007", "1.", ".5", "0.250", "1.250", "-12.000", "1.2500", "1234.567", "1.250e3", "1e-7", "2E+99"]
+    words += ["1e999", "9" * 400, "1,250", "1,5", "1.250,5", "+3.5", "$4.5", "5%", "1_0", "inf", "?", "unknown", "\u0663.5"]
+    rng = np.random.default_rng(0)
+    columns = [[words[i] for i in rng.integers(rng.choice([13, len(words)]), size=rng.integers(1, 4))] for _ in range(150)]
+
+    def readings(cells):
+        table = table_of(tmp_path, "a;n\n" + "".join(f"x;{cell}\n" for cell in cells))
+        yield tables.non_numbers(cells)
+        for options in ({}, {"bare": True}, {"whole": True}):
+            try:
+                yield table.numbers("n", **options)
+            except ConfigurationError as error:
+                yield str(error)
+
+    quick = [[*readings(cells)] for cells in columns]
+    monkeypatch.setattr(tables, "_PLAIN", re.compile("(?!)"))
+    assert quick == [[*readings(cells)] for cells in columns]
 
 
 def test_whole_numbers_settle_the_decimal_mark(tmp_path):

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from flwr_robustcomp._internal.tables import Table, bare_numbers, is_missing, is_number, read_table
+from flwr_robustcomp._internal.tables import Table, bare_numbers, is_missing, is_number, non_numbers, read_table
 from flwr_robustcomp._internal.user_files import plain_name, user_path
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.randomness import generator
@@ -212,8 +212,11 @@ def _is_numeric(cells: Sequence[str]) -> bool:
 
     If every non-numeric value occurs often, like "5more" in a column of 2, 3, 4 and "5more", the column is categorical instead.
     """
-    counts = Counter({cell: count for cell, count in Counter(cells).items() if not is_missing(cell)})
-    text = [count for cell, count in counts.items() if not is_number(cell)]
+    counts = Counter(cells)
+    others = non_numbers(counts)
+    text = [counts[cell] for cell in others if not is_missing(cell)]
+    for cell in filter(is_missing, others):
+        del counts[cell]
     frequent = bool(text) and min(text) >= max(_FEWEST, counts.total() / 100) and len(counts) <= _MAX_CATEGORIES
     return 2 * sum(text) <= counts.total() and not frequent
 
@@ -306,11 +309,11 @@ def _refuse_free_text(tables: Sequence[Table], features: Sequence[str]) -> None:
     refused = {}
     for column in features:
         cells = _cells(tables, column)
-        if len(texts := _categories(cells)) <= _MAX_CATEGORIES:
+        if not non_numbers(cells) or len(texts := _categories(cells)) <= _MAX_CATEGORIES:
             continue
-        words = [text for text in bare_numbers(texts) if text and not is_number(text)]
+        words = [text for text in non_numbers(bare_numbers(texts)) if text]
         if len(words) > _MANY or not _is_quantity(cells):  # this many words among numbers are codes, not typos
-            example = next(text for text in reversed(texts) if not is_number(text))
+            example = non_numbers(texts)[-1]
             refused[column] = f"{column!r} ({len(texts)} texts such as {printable(example, 30)!r})"
     if not refused:
         return
@@ -350,7 +353,7 @@ def _standardised(tables: Sequence[Table], column: str, training: npt.NDArray[np
 
 def _one_hot(column: str, cells: Sequence[str]) -> _Floats:
     categories = _categories(cells)
-    texts = [text for text in categories if text and not is_number(text)]
+    texts = [text for text in non_numbers(categories) if text]
     read_as = f"column {column!r} is read as {len(categories)} categories"
     if len(categories) - len(texts) > max(_MANY, len(texts)):
         _warn(f"{read_as}, and not as numbers, because of {texts[0]!r}: correct the column or, {_LEAVE_OUT}")

@@ -46,7 +46,7 @@ def test_that_holds_for_dense_networks_and_nodes_of_any_size(seed, tmp_path):
     features, hidden, classes, size = (
         int(rng.choice(sizes)) for sizes in ([1, 13, 64, 300], [1, 7, 100], [2, 3, 10], [1, 3, 89])
     )
-    rows = [",".join(map(str, [i % classes, *rng.random(features)])) for i in range(700)]
+    rows = [",".join(map(str, [i % classes, *rng.integers(100, size=features)])) for i in range(700)]
     (tmp_path / "table.csv").write_text("\n".join([",".join(["y", *(f"x{i}" for i in range(features))]), *rows]))
     table = {"data": "csv", "data_dir": str(tmp_path / "table.csv"), "label": "y"}
     problem = Classification(5, 0, hidden=hidden, partition="sizes", sizes=[size, 9, size, size, 9], device="cpu", **table)
