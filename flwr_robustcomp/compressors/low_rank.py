@@ -30,8 +30,17 @@ def truncated_svd(x: Tensor, rank: int) -> tuple[Tensor, Tensor]:
 
     ||X - P Q^T||^2 is the sum of the dropped squared singular values, which is at most (1 - r / min(n, c)) ||X||^2.
     """
-    u, s, vt = torch.linalg.svd(x, full_matrices=False)
+    u, s, vt = _svd(x)
     return u[:, :rank], vt[:rank].T * s[:rank]
+
+
+def _svd(x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """Return U, S and V^T of the thin decomposition. LAPACK takes a third of the time if a wide matrix is transposed first."""
+    if x.shape[0] < x.shape[1]:
+        v, s, ut = _svd(x.T)
+        return ut.T, s, v.T
+    u, s, vt = torch.linalg.svd(x, full_matrices=False)
+    return u, s, vt
 
 
 def live_factors(x: Tensor, rank: int, factor: Callable[[Tensor, int], tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
@@ -67,7 +76,7 @@ def atomic_sample(x: Tensor, rank: int, rng: np.random.Generator) -> tuple[Tenso
     matter, so the draws need not be independent, as Wang et al.'s are. Systematic sampling keeps exactly r directions: those at
     which the running sum of p passes an integer plus u, for one uniform random u.
     """
-    u, s, vt = torch.linalg.svd(x, full_matrices=False)
+    u, s, vt = _svd(x)
     p = atomic_probabilities(s.double().numpy(), rank)
     passed = np.floor(np.cumsum(p) + rng.random())
     kept = np.flatnonzero(np.diff(passed, prepend=0.0) > 0)[:rank]
