@@ -17,7 +17,7 @@ _HUGE = 1 << 30
 
 @functools.cache
 def freeze_imports() -> None:
-    """Spare later garbage collections the libraries that are loaded by now. Flower's Bulyan collects for every update.
+    """Spare later garbage collections the libraries that are loaded by now. Flower's QFedAvg collects in every round.
 
     Only a process of the package's own calls this, and it acts once.
     """

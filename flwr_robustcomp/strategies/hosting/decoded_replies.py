@@ -63,6 +63,7 @@ class DecodedReplies:
         self.decoded = decoded
         self.replayed = replayed
         self.noised_update = False  # whether a privacy wrapper has added noise to what `is_update`
+        self.empty_record = ArrayRecord()  # the replies' models get its class
         self._find_pins = find_pins
         self._pins = functools.cache(functools.partial(_all_pins, decoded, find_pins))
         self._sizes: dict[tuple[object, ...], Any] = {}  # of the replies, by `_sources_in` their arrays
@@ -156,7 +157,8 @@ class DecodedReplies:
             dtype = self._dtype(like)
             return wire.LazyArray(like, functools.partial(read, name, dtype), dtype, app_dtypes.get(name))
 
-        arrays = record_of((name, lazy(name, array)) for name, array in decoded.expected.of(node).model.items())
+        sent = decoded.expected.of(node).model
+        arrays = record_of(((name, lazy(name, array)) for name, array in sent.items()), self.empty_record)
         self._sizes[_sources_in([arrays])] = self._size_of(node)
         return arrays
 

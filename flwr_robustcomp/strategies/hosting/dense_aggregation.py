@@ -37,6 +37,7 @@ from flwr_robustcomp.strategies.hosting.without_model import odd_nodes
 from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
 from flwr_robustcomp.strategies.report import Reason
 from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.flower.uncollected import UNCOLLECTED
 
 __all__ = ["DenseAggregation"]
 
@@ -119,6 +120,8 @@ class DenseAggregation:
     def _combine_once(self, decoded: AcceptedUpdates, clipped: Sequence[Outlier]) -> Combined:
         """Call the strategy's ``aggregate_train``, with the ``clipped`` values in place of outliers, and finish its model."""
         decoded_replies = self._decoded_replies(decoded)
+        if not self.adapter.has_own_code:  # which might keep a record, or test its type
+            decoded_replies.empty_record = UNCOLLECTED
         decoded_replies.correct(clipped)
         self.adapter.warn_once("metrics", {outlier.name for outlier in clipped})
         with self._before_the_noise(decoded_replies):

@@ -1,5 +1,7 @@
 """In an app, Flower's rules that are named without a count expect a fifth of the replies to attack."""
 
+import gc
+
 import pytest
 import torch
 
@@ -25,3 +27,13 @@ def test_bulyan_refuses_too_few_nodes_for_one_attacker():
     strategy = Settings.from_run_config({"robustcomp.strategy": "bulyan"}).make_strategy()
     with pytest.raises(ConfigurationError, match="at least 7"):
         strategy.check_nodes(6)
+
+
+def test_bulyan_collects_no_garbage_for_its_replies(monkeypatch):
+    settings = Settings.from_run_config({"robustcomp.strategy": "bulyan", "robustcomp.compressor": "identity"})
+    strategy, model = settings.make_strategy(fraction_evaluate=0.0), {"w": torch.zeros(3)}
+    replies = answers(strategy, [torch.ones(3)] * 7, Identity(), model=model)
+    collections = []
+    monkeypatch.setattr(gc, "collect", lambda: collections.append(1))
+    assert moved(strategy, replies, model).tolist() == [1, 1, 1]
+    assert not collections
