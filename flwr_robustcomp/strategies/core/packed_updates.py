@@ -113,15 +113,16 @@ class PackedUpdates:
         """Return the updates' unfolded values at ascending ``places`` of some arrays, by ascending index; shape (m, n)."""
         sources = self.sources(places)
         reader = self.decoded([stratum for stratum, _, _ in sources])
-        parts = []
+        folded, parts = self.folding.arrays, []
         for stratum, columns, factors in sources:
             edges = [*accumulate((part.stop - part.start for part in stratum.ranges), initial=0)]
             values = np.empty((len(self), edges[-1]), self._dtype)
             for start, stop in pairwise(edges):
                 values[:, start:stop] = next(reader)
-            taken = values.take(columns, axis=1)
-            taken *= factors
-            parts.append(taken)
+            if stratum.array in folded or len(columns) < edges[-1]:
+                values = values.take(columns, axis=1)
+                values *= factors
+            parts.append(values)
         return np.concatenate(parts, axis=1)
 
     def decoded_rows(self, rows: Mapping[int, range]) -> Iterator[Floats]:
