@@ -23,6 +23,7 @@ from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.observers import Prometheus
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.attacks import ATTACKS
+from flwr_robustcomp.simulations.problems.classification import Classification
 from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES
 from flwr_robustcomp.strategies.names import FILTER_RULES
 from flwr_robustcomp.theory.catalogue import CATALOGUE
@@ -114,6 +115,12 @@ def _arrays() -> Iterator[Case]:
 
     yield Case("read_snapshot", reading(read_snapshot), "its bytes", reading(Path.read_bytes), 200_000, "weights")
 
+    def loading(load: Callable[[Path], object]) -> Prepare:
+        return lambda size, folder: functools.partial(load, _table(size, folder))
+
+    sites = loading(lambda path: Classification(5, 0, data="csv", data_dir=str(path), label="y"))
+    yield Case("a CSV table", sites, "loadtxt", loading(lambda path: np.loadtxt(path, delimiter=",", skiprows=1)), 500, "rows")
+
 
 def _normal(rows: int, columns: int, seed: int = 0) -> torch.Tensor:
     return torch.randn(rows, columns, generator=torch.Generator().manual_seed(seed))
@@ -121,6 +128,13 @@ def _normal(rows: int, columns: int, seed: int = 0) -> torch.Tensor:
 
 def _model(arrays: int, seed: int = 0) -> dict[str, torch.Tensor]:
     return {f"{index}.weight": row.view(10, 20) for index, row in enumerate(_normal(arrays, 200, seed))}
+
+
+def _table(rows: int, folder: Path) -> Path:
+    cells = np.column_stack([np.arange(rows) % 3, _normal(rows, 50).numpy()])
+    header = ",".join(["y", *(f"x{index}" for index in range(50))])
+    np.savetxt(path := folder / "table.csv", cells, "%g", ",", header=header, comments="")
+    return path
 
 
 def _on_matrix(function: Callable[[Any], object]) -> Prepare:
