@@ -111,7 +111,8 @@ class Table:
     def numbers(self, column: str | int, *, whole: bool = False, bare: bool = False) -> list[float | None]:
         """Return a column as finite numbers, with None for missing values.
 
-        The decimal mark is inferred from the column, or else from the whole file; a comma-separated file defaults to the point.
+        The decimal mark is inferred from the column. If most of its cells, like "1,250", fit both marks, the whole file
+        decides, so that one slip cannot turn them all into thousands. A comma-separated file defaults to the point.
         ``whole`` allows only integers, so "1.250" and "1,250" both mean 1250. "1.000" is then never 1: it is 1000 if its
         mark is known to separate thousands, and is refused otherwise. ``bare`` first strips currency and percent
         signs, and treats markers such as "unknown" as missing.
@@ -123,8 +124,10 @@ class Table:
         """
         name, cells = self.columns[self.index(column)], self.texts(column)
         cells = bare_numbers(cells) if bare else cells
-        marks = _proven_mark(cells, whole=whole) or self._decimal_marks
-        plain = filter(_PLAIN.fullmatch, cells) if marks == "." and not whole else ()
+        votes = _votes(cells, whole=whole)
+        marks = _proven_mark(votes, beyond=0 if whole else votes[".,"]) or self._decimal_mark or _proven_mark(votes)
+        marks = marks or ("." if self.delimiter == "," else ".,")
+        plain = filter(_PLAIN.fullmatch, set(cells)) if marks == "." and not whole else ()
         numbers: dict[str, float | None] = {cell: float(cell) for cell in plain}
         for row, cell in enumerate(cells):
             if cell in numbers:
@@ -165,8 +168,8 @@ class Table:
         return positions
 
     @functools.cached_property
-    def _decimal_marks(self) -> str:
-        return _proven_mark(cell for row in self.rows for cell in row) or ("." if self.delimiter == "," else ".,")
+    def _decimal_mark(self) -> str:
+        return _proven_mark(_votes(cell for row in self.rows for cell in row))
 
 
 def read_table(path: str | Path, *, header: bool | None = True, expect: Collection[str] = (), most: int | None = None) -> Table:
@@ -240,7 +243,7 @@ def bare_numbers(cells: Sequence[str]) -> list[str]:
 
     The signs are kept if the column mixes different ones.
     """
-    distinct = set(filterfalse(_PLAIN.fullmatch, cells))
+    distinct = [*filterfalse(_PLAIN.fullmatch, set(cells))]
     one_unit = len({unit for cell in distinct for unit in _UNIT.findall(cell)}) == 1
     bare = {cell: "" if _NO_NUMBER.fullmatch(cell) else cell for cell in distinct}
     if one_unit:
@@ -332,10 +335,16 @@ def _number(cell: str, mark: str, *, whole: bool = False) -> float | None:
     return value if math.isfinite(value) and (value.is_integer() or not whole) else None
 
 
-def _proven_mark(cells: Iterable[str], *, whole: bool = False) -> str:
-    """Return the decimal mark, "." or ",", under which more cells parse as numbers (as integers if ``whole``); "" for a tie."""
-    marked = {cell for cell in cells if "." in cell or "," in cell}
-    doubtful = [*filterfalse(_PLAIN.fullmatch, marked)] if not whole else [*marked]
-    votes = Counter(mark for cell in doubtful for mark in _NUMBER if _number(cell, mark, whole=whole) is not None)
+def _votes(cells: Iterable[str], *, whole: bool = False) -> Counter[str]:
+    """Count the distinct cells by the decimal marks, ".", "," or ".,", under which they are numbers (integers if ``whole``)."""
+    marked = [cell for cell in set(cells) if "." in cell or "," in cell]
+    doubtful = marked if whole else [*filterfalse(_PLAIN.fullmatch, marked)]
+    votes = Counter("".join([mark for mark in _NUMBER if _number(cell, mark, whole=whole) is not None]) for cell in doubtful)
     votes["."] += len(marked) - len(doubtful)
-    return "" if votes["."] == votes[","] else votes.most_common(1)[0][0]
+    return votes
+
+
+def _proven_mark(votes: Counter[str], beyond: int = 0) -> str:
+    """Return the decimal mark whose lead in the `_votes` is ``beyond`` a number; "" if there is none."""
+    lead = votes["."] - votes[","]
+    return "" if abs(lead) <= beyond else "." if lead > 0 else ","

@@ -57,6 +57,14 @@ def test_plain_numbers_are_read_as_any_others(tmp_path, monkeypatch):
     assert quick == [[*readings(cells)] for cells in columns]
 
 
+@pytest.mark.parametrize(("mark", "slip"), [",.", ".,"])
+def test_one_slip_does_not_turn_a_column_into_thousands(tmp_path, mark, slip):
+    rows = "a;n\n0,5;1,310\n0,25;2,090\n0,75;3,125\n".replace(",", mark)
+    assert table_of(tmp_path, rows).numbers("n") == [1.31, 2.09, 3.125]
+    with pytest.raises(ConfigurationError, match="line 5"):
+        table_of(tmp_path, f"{rows}1;1{slip}31\n").numbers("n")
+
+
 def test_whole_numbers_settle_the_decimal_mark(tmp_path):
     assert table_of(tmp_path, "a;n\nx;1.250\ny;5.000\n").numbers("n", whole=True) == [1250, 5000]
 

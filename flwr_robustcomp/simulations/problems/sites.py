@@ -309,7 +309,7 @@ def _refuse_free_text(tables: Sequence[Table], features: Sequence[str]) -> None:
     refused = {}
     for column in features:
         cells = _cells(tables, column)
-        if not non_numbers(cells) or len(texts := _categories(cells)) <= _MAX_CATEGORIES:
+        if not non_numbers(set(cells)) or len(texts := _categories(cells)) <= _MAX_CATEGORIES:
             continue
         words = [text for text in non_numbers(bare_numbers(texts)) if text]
         if len(words) > _MANY or not _is_quantity(cells):  # this many words among numbers are codes, not typos
