@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import numpy.typing as npt
 from flwr import app
-from flwr.common import NDArrays
 
 __all__ = ["UNCOLLECTED"]
 
@@ -11,7 +13,7 @@ __all__ = ["UNCOLLECTED"]
 class ArrayRecord(app.ArrayRecord):  # the name travels in Flower's serialisation, and stands in messages
     """Flower's Bulyan and QFedAvg empty each reply, and Flower then scans the whole heap. With torch, that takes 0.2 s."""
 
-    def to_numpy_ndarrays(self, *, keep_input: bool = True) -> NDArrays:
+    def to_numpy_ndarrays(self, *, keep_input: bool = True) -> list[npt.NDArray[Any]]:
         """Return the arrays, and empty the record unless ``keep_input``."""
         return [(self[name] if keep_input else self.pop(name)).numpy() for name in list(self)]
 
