@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import numpy.typing as npt
-from flwr import app
+from flwr.app import ArrayRecord
 
 __all__ = ["UNCOLLECTED"]
 
 
-class ArrayRecord(app.ArrayRecord):  # the name travels in Flower's serialisation, and stands in messages
+class _Uncollected(ArrayRecord):
     """Flower's Bulyan and QFedAvg empty each reply, and Flower then scans the whole heap. With torch, that takes 0.2 s."""
 
     def to_numpy_ndarrays(self, *, keep_input: bool = True) -> list[npt.NDArray[Any]]:
@@ -18,5 +18,5 @@ class ArrayRecord(app.ArrayRecord):  # the name travels in Flower's serialisatio
         return [(self[name] if keep_input else self.pop(name)).numpy() for name in list(self)]
 
 
-UNCOLLECTED = ArrayRecord()
-"""An empty one, for `record_of`."""
+UNCOLLECTED = _Uncollected()
+"""An empty one, for `record_of`. Such records must stay on the server, because Flower serialises the name of the class."""
