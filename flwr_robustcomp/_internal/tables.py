@@ -125,7 +125,7 @@ class Table:
         name, cells = self.columns[self.index(column)], self.texts(column)
         cells = bare_numbers(cells) if bare else cells
         votes = _votes(cells, whole=whole)
-        marks = _proven_mark(votes, beyond=0 if whole else votes[".,"]) or self._decimal_mark or _proven_mark(votes)
+        marks = _proven_mark(votes, margin=0 if whole else votes[".,"]) or self._decimal_mark or _proven_mark(votes)
         marks = marks or ("." if self.delimiter == "," else ".,")
         plain = filter(_PLAIN.fullmatch, set(cells)) if marks == "." and not whole else ()
         numbers: dict[str, float | None] = {cell: float(cell) for cell in plain}
@@ -344,7 +344,9 @@ def _votes(cells: Iterable[str], *, whole: bool = False) -> Counter[str]:
     return votes
 
 
-def _proven_mark(votes: Counter[str], beyond: int = 0) -> str:
-    """Return the decimal mark whose lead in the `_votes` is ``beyond`` a number; "" if there is none."""
+def _proven_mark(votes: Counter[str], margin: int = 0) -> str:
+    """Return the decimal mark that leads the `_votes` by more than ``margin``; "" if neither does."""
     lead = votes["."] - votes[","]
-    return "" if abs(lead) <= beyond else "." if lead > 0 else ","
+    if abs(lead) <= margin:
+        return ""
+    return "." if lead > 0 else ","

@@ -35,7 +35,7 @@ def truncated_svd(x: Tensor, rank: int) -> tuple[Tensor, Tensor]:
 
 
 def _svd(x: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return U, S and V^T of the thin decomposition. LAPACK takes a third of the time if a wide matrix is transposed first."""
+    """Return U, S and V^T of the thin decomposition. LAPACK is faster if a wide matrix is transposed first."""
     if x.shape[0] < x.shape[1]:
         v, s, ut = _svd(x.T)
         return ut.T, s, v.T

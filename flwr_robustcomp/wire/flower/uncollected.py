@@ -11,7 +11,7 @@ __all__ = ["UNCOLLECTED"]
 
 
 class _Uncollected(ArrayRecord):
-    """Flower's Bulyan and QFedAvg empty each reply, and Flower then scans the whole heap. With torch, that takes 0.2 s."""
+    """Flower's Bulyan and QFedAvg empty each reply, and Flower then scans the whole heap. With torch, that is slow."""
 
     def to_numpy_ndarrays(self, *, keep_input: bool = True) -> list[npt.NDArray[Any]]:
         """Return the arrays, and empty the record unless ``keep_input``."""
