@@ -25,11 +25,16 @@ _RESOURCES = {"TPU": 0}  # Ray takes any /dev/accel* for a TPU, and then asks Go
 
 
 def start_local_ray(ray: Any, **options: Any) -> None:
-    """Call ``ray.init`` for a new Ray on this machine. Its workers keep the user's home, and a later join is not affected."""
+    """Call ``ray.init`` for a new Ray on this machine. Its workers keep the user's home, and a later join is not affected.
+
+    What the workers print stays in Ray's log files.
+    """
     with (
         with_variables(_VARIABLES),  # for the processes that Ray starts
         patch.object(ray._private.ray_constants, "ENABLE_RAY_CLUSTER", False),  # this one has read the variable on import
         patch.object(ray._private.node.Node, "start_api_server"),  # without a dashboard, it serves only the usage statistics
+        patch.object(ray._private.node.Node, "start_monitor"),  # the autoscaler, which has no machine to add
+        patch.object(ray._private.node.Node, "start_log_monitor"),  # it only forwards the workers' output
     ):
         ray.init(address="local", include_dashboard=False, resources=dict(_RESOURCES), **options)
 

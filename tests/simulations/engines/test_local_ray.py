@@ -39,6 +39,8 @@ def settings():
 before = settings()
 with ray_session(num_cpus=1):
     seen = observe()
+    programs = {os.path.basename(word) for child in psutil.Process().children() for word in child.cmdline()[:3]}
+    assert "raylet" in programs and programs.isdisjoint({"monitor.py", "log_monitor.py", "dashboard.py"}), programs
 print(json.dumps(seen | {"unchanged": settings() == before and ray._private.ray_constants.ENABLE_RAY_CLUSTER}))
 """
 _STOCK = """
