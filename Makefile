@@ -20,7 +20,6 @@ PYTEST := -m pytest $(SPREAD) -m "$(if $(SLOW),,not slow and )not deployment"
 # pytest's status if it has selected nothing, as in a file of slow tests.
 NO_TESTS := 5
 PLATFORMS := $(OUT)/platforms
-LOOP_TESTS := $(addprefix tests/,strategies/streaming strategies/flower strategies/hosting strategies/decompressed checkpoints simulations/engines)
 ARM_TESTS := $(addprefix tests/,kernels compressors wire strategies/downlink clients)
 
 # Flower and Ray send usage statistics and look for updates by default; nothing here does.
@@ -73,7 +72,7 @@ test-changed: $(READY) ## Run the quick tests for the files that differ from HEA
 		[ -z "$$tests" ] || $(BIN)/python $(PYTEST) $$tests || \
 		{ [ $$? = $(NO_TESTS) ] && $(MAKE) --no-print-directory test-slow TESTS="$$tests"; }
 
-check: test-site lint types test-ulps test-loop test-deployment ## Run what CI runs, except the tests on the oldest Flower and the newest Python
+check: test-site lint types test-ulps test-deployment ## Run what CI runs, except the tests on the oldest Flower and the newest Python
 	@$(MAKE) --no-print-directory test SLOW=1
 
 pictures: $(READY) demo ## Photograph the demo's report and the live page for the manual (needs Chromium)
@@ -89,9 +88,6 @@ test-slow: $(READY) ## Run the slow tests, or only those in TESTS
 test-ulps: $(READY) ## Run a few numerical tests with the last bits of another processor; `make test-machines` runs all
 	@ULPS_SEED=5 $(BIN)/python -m pytest tests/machines/test_ulps.py tests/compressors/test_golden.py tests/filters/rules/test_rule_norm_bounds.py \
 		$(addprefix tests/filters/test_,norm_bounds.py definitions.py directions.py fl_trust.py scatter_filters.py spectral.py)
-
-test-loop: $(READY) ## Run the tests of arrivals, wrappers, checkpoints and engines under an imitation of the loop of Flower 1.43 and later
-	@FLOWER_LOOP=1 $(BIN)/python -m pytest -m "not processes" $(LOOP_TESTS)
 
 test-deployment: $(READY) ## Run the deployments on loopback: SuperLink, SuperNodes, some of them Byzantine or slow (a few minutes)
 	@$(BIN)/python -m pytest --numprocesses 2 --dist loadfile -m deployment tests/deployment

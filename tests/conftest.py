@@ -44,12 +44,9 @@ os.environ.update(local_ray_environment(Path(_home.name)))
 
 from flwr_robustcomp.randomness import seed_globals  # noqa: E402
 from flwr_robustcomp.wire.flower import assume_identity  # noqa: E402
+from flwr_robustcomp.wire.flower.callers import flowers_loop  # noqa: E402
 from tests.support.command_line import Main, caller  # noqa: E402
 from tests.support.effort import effort  # noqa: E402
-from tests.support.newer_flower import imitate_loop  # noqa: E402
-
-if os.environ.get("FLOWER_LOOP"):
-    imitate_loop()
 
 torch.set_num_threads(1)
 for device in (torch.cuda, torch.xpu):
@@ -101,8 +98,9 @@ def small_groups(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
 
 @pytest.fixture
 def sleepless_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give `Strategy.start` the loop of Flower 1.43, and fail the test if that loop pauses."""
-    imitate_loop(functools.partial(monkeypatch.setattr, raising=False))
+    """Fail the test if the loop of `Strategy.start` pauses. Skip it before Flower 1.43, which has no such loop."""
+    if flowers_loop() is None:
+        pytest.skip("needs Flower 1.43")
     monkeypatch.setattr("flwr.serverapp.strategy.strategy_utils.sleep", lambda _: pytest.fail("Flower's loop sleeps"))
 
 

@@ -23,7 +23,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        flower: ["1.32", "1.38", "1.42", "nightly"]
+        flower: ["1.32", "1.38", "1.42", "1.47", "nightly"]
     continue-on-error: ${{ matrix.flower == 'nightly' }}
     steps:
       - uses: actions/checkout@v4

@@ -28,9 +28,8 @@ ASYNCHRONOUS = "robustcomp.arrivals.asynchronous = true"
 FLOWERS = {
     "installed": "",
     "renamed": "from tests.wire.flower.renaming import PRIVATE, rename\n\nrename(PRIVATE)\n",
-    "own loop": "from tests.support.newer_flower import imitate_loop\n\nimitate_loop()\n",
 }
-"""Code that an app runs first: for a Flower without any of its private names, and for one with the loop of 1.43."""
+"""Code that an app runs first, such as for a Flower without any of its private names."""
 
 DEADLINE = 50.0
 """Seconds, in which the slow node answers two messages on a busy machine, where one can take twenty."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import cast
@@ -46,7 +45,7 @@ from flwr_robustcomp.simulations.problems import Relabel
 from flwr_robustcomp.simulations.problems.base import BatchedProblem, draws_minibatches, true_labels
 from flwr_robustcomp.simulations.scenario.setup import Setup, setup_of
 from flwr_robustcomp.wire.downlink.records import HELD, has_downlink
-from flwr_robustcomp.wire.flower.quick_reply import quick_reply
+from flwr_robustcomp.wire.flower.containers import content_of, record_of
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = ["Batch", "BatchClientApp", "train_batch"]
@@ -197,7 +196,7 @@ def _answer(
 
     tells_release = wire.release.is_asked(messages[0].content)
     bundles = reads_bundles(messages[0].content)
-    now, replies, order = time.time(), [], compression.report_norm
+    replies, order = [], compression.report_norm
     for run, spans in _prepared(packing.spans(layout, server_round), layout, model, rows, feedback=feedback):
         packed = compression.pack(rows[run], residuals[run] or None, spans, rngs[run])
         for j, i in enumerate(range(run.start, run.stop)):
@@ -212,13 +211,14 @@ def _answer(
             if (received := arrived[i]) is not None:
                 records[HELD] = received.acknowledgement()
                 states[i].update(received.kept)  # last, as the mod does
-            arrays = {
-                span.name or wire.MODEL_ARRAY: wire.packed_fields(payload, span.compressor)
+            arrays = record_of(
+                (span.name or wire.MODEL_ARRAY, wire.pack(payload, span.compressor))
                 for span, payload in zip(spans, packed.payloads[j], strict=True)
-            }
-            metrics = _metrics(setup.problem.num_examples(partitions[i]))
-            delta_metric = {DELTA_METRIC: packed.deltas[j]} if packed.deltas and math.isfinite(packed.deltas[j]) else None
-            reply = quick_reply(messages[i], arrays, metrics, records, now, more=delta_metric)
+            )
+            metrics = MetricRecord({"num-examples": setup.problem.num_examples(partitions[i])})
+            if packed.deltas and math.isfinite(packed.deltas[j]):
+                metrics[DELTA_METRIC] = packed.deltas[j]
+            reply = Message(content_of({"arrays": arrays, "metrics": metrics, **records}), reply_to=messages[i])
             if tells_release:
                 wire.release.answer(reply.content)
             if bundles:
@@ -272,11 +272,6 @@ def _gradients(
     for row, gradient in zip(rows.numpy(), gradients, strict=True):  # NumPy assigns to a small slice faster than torch
         for slot in layout.compressed:
             row[slot.start : slot.stop] = as_numpy(gradient[slot.name].detach().cpu()).ravel()
-
-
-@functools.lru_cache(maxsize=64)
-def _metrics(num_examples: int) -> MetricRecord:
-    return MetricRecord({"num-examples": num_examples})
 
 
 def _mods(setup: Setup) -> _Mods | None:

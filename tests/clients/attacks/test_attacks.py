@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import pytest
 import torch
 from flwr.app import ConfigRecord, Context, Message
-from flwr.client.mod.utils import make_ffn
-from flwr.clientapp.typing import Mod
+from flwr.clientapp import ClientApp
+from flwr.clientapp.typing import ClientAppCallable, Mod
 from torch import Tensor
 
 from flwr_robustcomp import wire
@@ -87,6 +87,12 @@ def test_attacks_leave_evaluation_alone() -> None:
 LABELS = torch.tensor([0, 9, 3, 3, 7, 1])
 
 
+def _app(train: ClientAppCallable, mods: Sequence[Mod]) -> ClientApp:
+    client = ClientApp(mods=list(mods))
+    client.train()(train)
+    return client
+
+
 def _labels_under(*mods: Mod, partition: int = 0, round_: int = 1) -> Tensor:
     seen = []
 
@@ -94,7 +100,7 @@ def _labels_under(*mods: Mod, partition: int = 0, round_: int = 1) -> Tensor:
         seen.append(training_labels(LABELS, 10, message, context))
         return Message(message.content, reply_to=message)
 
-    make_ffn(train, list(mods))(request(MODEL, round_=round_), node(partition, seed=5))
+    _app(train, mods)(request(MODEL, round_=round_), node(partition, seed=5))
     return seen[0]
 
 
@@ -130,7 +136,7 @@ def test_a_backdoor_marks_the_first_images_and_calls_those_the_target(shape: tup
         return Message(message.content, reply_to=message)
 
     mods: list[Mod] = [BackdoorTrigger(target=5, size=2, share=0.5)]
-    make_ffn(train, mods)(request(MODEL), node())
+    _app(train, mods)(request(MODEL), node())
     ((marked, labels),) = seen
     assert labels.tolist() == [5, 5, 5, 3, 7, 1]
     assert marked.shape == images.shape

@@ -26,7 +26,6 @@ from flwr_robustcomp.simulations.engines.batch import train_batch
 from flwr_robustcomp.simulations.engines.shard import NodeShard
 from flwr_robustcomp.simulations.problems import LeastSquares
 from flwr_robustcomp.wire.downlink.records import HELD, RESEND
-from flwr_robustcomp.wire.flower.quick_reply import quick_reply
 from tests.simulations.kit import DIGITS, SMALL, normless, snapshot, training_messages
 from tests.support.batched_rounds import WIDE, Counted, play_packed
 from tests.support.effort import in_turn
@@ -249,14 +248,14 @@ def test_an_update_that_is_not_finite_costs_that_node_only(
 def test_a_batch_that_fails_late_counts_no_update_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = Scenario.parse({**SMALL, "error_feedback": True, "compressor": COMPONENTS["top-k"]})
     clean = _play(scenario, batched=True)
-    original, calls = quick_reply, itertools.count(1)
+    original, calls = batch.content_of, itertools.count(1)
 
-    def fails_now_and_then(*args: Any, **options: Any) -> Message:
+    def fails_now_and_then(*args: Any, **options: Any) -> Any:
         if next(calls) % 7 == 0:
             raise MemoryError
         return original(*args, **options)
 
-    monkeypatch.setattr(batch, "quick_reply", fails_now_and_then)
+    monkeypatch.setattr(batch, "content_of", fails_now_and_then)
     replies, kept, batched = _play(scenario, batched=True)
     assert batched == []  # none came to its end
     assert (replies, kept) == clean[:2]

@@ -6,6 +6,7 @@ import math
 import numpy as np
 import pytest
 from flwr.app import ConfigRecord
+from flwr.common.constant import ErrorCode
 from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, FedAvg, strategy_utils
 
 from flwr_robustcomp import Arrivals, Checkpointed, L1Sign, NormThreshold, Policy, configured_strategy
@@ -15,7 +16,6 @@ from flwr_robustcomp.wire.flower.grids import PassingGrid
 from tests.strategies.streaming.slow_grid import SlowGrid
 from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, NEVER, Site, TimedFederation, send_and_receive
 from tests.support.apps import app
-from tests.support.newer_flower import NODE_UNAVAILABLE
 from tests.support.reading_strategy import APP, MODEL, Reading
 
 pytestmark = pytest.mark.usefixtures("sleepless_loop")
@@ -92,7 +92,7 @@ def test_an_offline_node_is_not_waited_for_and_its_last_reply_counts(clock):
     strategy.start(grid, MODEL, 1)
     (report,) = strategy.reports
     assert clock.now == 0 and report.kept == (1000, 1001, 1002)
-    assert [(fault.node_id, fault.code) for fault in report.rejected] == [(1003, NODE_UNAVAILABLE)]
+    assert [(fault.node_id, fault.code) for fault in report.rejected] == [(1003, ErrorCode.NODE_UNAVAILABLE)]
 
 
 @pytest.mark.parametrize("how", ["strategy", "configured", "checkpointed"])

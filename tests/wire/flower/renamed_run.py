@@ -11,7 +11,7 @@ from types import FunctionType, SimpleNamespace
 
 import pydantic.main  # noqa: F401 - imported once for all forks
 import torch
-from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, Context, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects
 from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents
@@ -55,15 +55,12 @@ def _use_the_rest() -> None:
     """Call what that run does not."""
     import flwr_robustcomp.strategies.old_api.protected_fit  # noqa: F401
     from flwr_robustcomp.roster import load_roster
-    from flwr_robustcomp.wire.flower import apps, grids, quick_reply, supernode
-    from tests.support.apps import request
+    from flwr_robustcomp.wire.flower import apps, grids, supernode
 
     node = SimpleNamespace(node_id=2, public_key=b"", name="a", owner_name="b", owner_aid="c", last_activated_at="")
     grids.online_since(grid := SimpleNamespace(get_nodes=lambda: [node]))
     grids.resolved_on(load_roster({"@b/a": {"trusted": True}}), grid)
     assert apps.parse_run_config([]) == {}
-    reply = quick_reply.quick_reply(request({}), {}, MetricRecord(), {}, 0.0, more={"loss": 1.0})
-    assert (reply.metadata.src_node_id, dict(reply.content["metrics"])) == (7, {"loss": 1.0})
 
     def run_clientapp(function):
         return function()

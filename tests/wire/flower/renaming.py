@@ -27,17 +27,10 @@ PRIVATE: dict[str, tuple[str, ...]] = {
         (LIMITS,),
     ),
     **dict.fromkeys(("children", "deflate", "object_id"), (LIMITS, "one by one")),
-    **dict.fromkeys(
-        (
-            *("_data", "_metadata", "_content", "_error", "_message_id", "_reply_to_message_id", "_src_node_id"),
-            *("_dst_node_id", "_src_task_id", "_dst_task_id", "_created_at", "_delivered_at", "_ttl"),
-        ),
-        ("slower",),
-    ),
     **dict.fromkeys(("exit", "FORCE_EXIT_TIMEOUT_SECONDS"), ("lose a large state",)),
     **dict.fromkeys(("constant", "NOOP_FLWR_AID", "owner_aid", "owner_name", "public_key"), ("match no node",)),
     "runtime-api-address": ("state_folder",),
-    "aggregate_arrayrecords": (),
+    **dict.fromkeys(("_data", "aggregate_arrayrecords"), ()),
     "last_activated_at": ("restarts",),
     **dict.fromkeys(("client_proxy", "criterion", r"supercore\.run", "create_empty"), ()),
     **dict.fromkeys(("comms_mods", "_get_array_record_size_stats", "strategy_utils"), ()),

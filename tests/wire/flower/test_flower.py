@@ -21,7 +21,6 @@ from flwr.serverapp.strategy import Result, Strategy
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire import flower
-from flwr_robustcomp.wire.flower.quick_reply import quick_reply
 from flwr_robustcomp.wire.flower.supernode import flower_home
 
 MESSAGE_IDS = ["self", "message_ids"]
@@ -113,16 +112,6 @@ def test_an_envelope_gives_an_id() -> None:
     assert (reply.metadata.reply_to_message_id, reply.metadata.src_node_id) == ("m1", 7)
 
 
-def test_messages_keep_what_we_reach_into() -> None:
-    request = Message(RecordDict(), dst_node_id=7, message_type="train")
-    assert {"_metadata", "_content", "_error"} <= request.__dict__.keys(), "Message has other fields"
-    wanted = {
-        *("_run_id", "_message_id", "_src_node_id", "_dst_node_id", "_src_task_id", "_dst_task_id"),
-        *("_reply_to_message_id", "_group_id", "_created_at", "_delivered_at", "_ttl", "_message_type"),
-    }
-    assert wanted == request.metadata.__dict__.keys(), "Metadata has other fields: see quick_reply"
-
-
 def test_records_keep_their_items_in_data() -> None:
     for record in (ArrayRecord(), ConfigRecord({"lr": 1.0}), RecordDict({"config": ConfigRecord()})):
         assert dict(record.__dict__["_data"]) == dict(record.items()), f"{type(record).__name__} keeps its items elsewhere"
@@ -205,34 +194,3 @@ def test_should_stop_is_passed_on_or_refused() -> None:
     else:
         with pytest.raises(ConfigurationError, match=r"should_stop must be None with Flower 1\..* \(1\.43 brings it\), got"):
             flower.start_options(never)
-
-
-# -- replies in bulk ------------------------------------------------------------------------------------------------------
-
-
-def test_a_quick_reply_is_the_reply_that_the_constructors_make() -> None:
-    from flwr.app import Array, MetricRecord
-
-    content = RecordDict({"config": ConfigRecord({"server-round": 1})})
-    asked = Message(content, dst_node_id=7, message_type="train", group_id="3", ttl=60.0)
-    request = flower.addressed(content, flower.envelope(asked, "m1"))
-    fields = ("float32", (9,), "robustcomp/sign/1", b"\x01\x02")
-    metrics = MetricRecord({"num-examples": 3})
-    records = {"norms": ConfigRecord({"norm-2": 1.5}), "held": ConfigRecord({"version": 2})}
-    all_metrics = MetricRecord({"num-examples": 3, "robustcomp.delta": 0.5})
-    slow = Message(
-        RecordDict({"arrays": ArrayRecord({"w": Array(*fields)}), "metrics": all_metrics, **records}), reply_to=request
-    )
-    created_at = slow.metadata.created_at
-    more = {"robustcomp.delta": 0.5}
-    quick = quick_reply(request, {"w": fields}, metrics, records, created_at, more=more)
-    assert quick.content == slow.content
-    assert quick.metadata.__dict__.keys() == slow.metadata.__dict__.keys()
-    timing = {"_ttl"}
-    assert {k: v for k, v in quick.metadata.__dict__.items() if k not in timing} == {
-        k: v for k, v in slow.metadata.__dict__.items() if k not in timing
-    }
-    assert quick.metadata.ttl == pytest.approx(slow.metadata.ttl, abs=1e-3)
-    assert quick.content.object_id == slow.content.object_id  # hashes everything that would be sent
-    quick.content.metric_records["metrics"]["num-examples"] = 4
-    assert dict(metrics) == {"num-examples": 3}

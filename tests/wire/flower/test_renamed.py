@@ -55,7 +55,7 @@ def usual(run_without):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", ["everything", "pull_objects", "deflate", "_metadata", "run_clientapp", *DRAWN])
+@pytest.mark.parametrize("name", ["everything", "pull_objects", "deflate", "_data", "run_clientapp", *DRAWN])
 def test_a_run_survives_a_renaming(name, run_without, usual):
     names = [other for other in PRIVATE if other != "run_clientapp"] if name == "everything" else [name]
     model, warnings = run_without(names)
