@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
 __all__ = ["OpenTelemetry"]
 
-_UNITS = {"": "1", "bytes": "By", "seconds": "s"}
-"""Each metric unit's code in UCUM, the unit notation that OpenTelemetry expects."""
+_UNITS = {"": "", "bytes": "By", "seconds": "s"}
+"""Each metric unit's code in UCUM. The code "1" would mean a fraction, and a collector would add ``_ratio`` to the name."""
 
 
 class OpenTelemetry(Meters):

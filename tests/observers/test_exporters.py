@@ -87,6 +87,7 @@ def test_opentelemetry_collects_a_run(tape: Tape) -> None:
         **{"rejected": 0, "late": 0},
     }
     assert found["robustcomp.traffic"].unit == "By"
+    assert {metric.unit for metric in scope.metrics} == {"", "By", "s"}  # a collector adds "_ratio" to a gauge in "1"
     (replies, *_) = found["robustcomp.round.duration"].data.data_points
     assert (found["robustcomp.round.duration"].unit, replies.count) == ("s", ROUNDS)
 
