@@ -14,11 +14,12 @@ mean: it grows with the width of the inner range, and shrinks with the number of
 
 from __future__ import annotations
 
+import bisect
 import math
 import re
 import statistics
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -236,6 +237,9 @@ def _plausible_range(name: str, lowest: Floats, highest: Floats) -> tuple[float,
 _TOLERANCE = 1e-3
 """A result counts as a mean within this share of the mean magnitude, since an app may round it or use single precision."""
 
+_NEIGHBOURS = 8
+"""A renamed result is compared with this many of the sorted means on each side of it."""
+
 
 @dataclass(frozen=True)
 class _Mean:
@@ -268,6 +272,29 @@ class _Mean:
         return float(np.sum(errors, where=is_close))
 
 
+class _MeanIndex:
+    """The means of all metrics, sorted so that a renamed result is compared with only a few of them."""
+
+    def __init__(self, means: Iterable[_Mean]) -> None:
+        everything = list(means)
+        self._overflowing = [mean for mean in everything if mean.overflows]
+        self._sorted = sorted((mean for mean in everything if np.isfinite(mean.value).all()), key=lambda mean: _key(mean.value))
+        self._keys = [_key(mean.value) for mean in self._sorted]
+
+    def find(self, name: str, figure: Floats) -> _Mean | None:
+        """Return the mean that a result is, or None if it is something else."""
+        if not np.isfinite(figure).all():
+            return next((mean for mean in self._overflowing if mean.distance(name, figure) is not None), None)
+        place = bisect.bisect_left(self._keys, _key(figure))
+        return _closest(name, figure, self._sorted[max(place - _NEIGHBOURS, 0) : place + _NEIGHBOURS])
+
+
+def _key(figure: Floats) -> tuple[int, float]:
+    """Return a figure's length and a weighted mean of its entries. The weights differ, since shares all have the same sum."""
+    weights = np.arange(len(figure), 2 * len(figure))
+    return len(figure), float(weights / weights.sum() @ figure)
+
+
 @dataclass
 class MetricBound:
     """Bounds the means of one round's metrics, by `limits_of`. ``sent`` has them by node, and ``attackers`` nodes may lie."""
@@ -288,6 +315,7 @@ class MetricBound:
         with np.errstate(all="ignore"):  # the nodes choose the numbers
             agreed = agreed_metrics(metrics, weight_key)
             means = {name: list(self._means(name, values, counts, weight_key)) for name, values in agreed.items()}
+            index = _MeanIndex(mean for ways in means.values() for mean in ways)
             for name, value in result.items():
                 entries = value if isinstance(value, list) else [value]
                 if name.startswith(RESERVED) or not all(isinstance(entry, float) for entry in entries):
@@ -295,7 +323,7 @@ class MetricBound:
                 figure = np.array(entries, float)
                 mean = _closest(name, figure, means.get(name, ()))
                 if mean is None:
-                    mean = _closest(name, figure, [other for others in means.values() for other in others])
+                    mean = index.find(name, figure)
                 bounded = None if mean is None else self._bounded(name, figure, mean)
                 if bounded is not None:
                     corrections[name] = bounded.tolist() if isinstance(value, list) else bounded.item()

@@ -14,6 +14,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.roster import load_roster
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.strategies.replies import metrics as metrics_module
 from flwr_robustcomp.strategies.replies.metrics import MetricBound
 from tests.support import old_apps
 from tests.support.effort import effort
@@ -237,3 +238,18 @@ def test_a_roster_tells_a_large_claim_from_a_large_site_among_three_nodes():
 def test_a_node_does_not_borrow_trust_by_copying_a_count():
     sent = [HONEST[0], {**LIES[2], KEY: HONEST[0][KEY]}, *HONEST[2:]]
     assert corrections(means(sent), sent, roster={2: {"trusted": True}}).keys() == {"accuracy", "loss"}
+
+
+@pytest.mark.parametrize("entries", [1, 4])
+def test_renamed_means_are_found_among_many_with_few_comparisons(entries, monkeypatch):
+    rng, names = np.random.default_rng(0), [f"recall_{k}" for k in range(200)]
+    values = rng.uniform(0.2, 0.8, (len(names), 1, entries)) + rng.uniform(0, 0.01, (len(names), 10, entries))
+    values[::7, 0] = 1e6
+    sent = [{KEY: 100} | dict(zip(names, values[:, node].squeeze().tolist(), strict=True)) for node in range(10)]
+    result = {f"train/{name}": mean.squeeze().round(5).tolist() for name, mean in zip(names, values.mean(1), strict=True)}
+    compared, distance = [], metrics_module._Mean.distance
+    monkeypatch.setattr(metrics_module._Mean, "distance", lambda *args: compared.append(1) or distance(*args))
+    corrected = corrections(result, sent)
+    assert list(corrected) == list(result)[::7]
+    assert np.max(list(corrected.values())) < 0.81
+    assert len(compared) < 20 * len(names)
