@@ -17,6 +17,7 @@ from flwr_robustcomp.cli.console import out, say
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.observers.records.site_table import SiteAccount, site_accounts
 from flwr_robustcomp.observers.records.state import RunState, read_runs
+from flwr_robustcomp.wire.privacy import Spent
 
 __all__ = ["sites_command"]
 
@@ -56,7 +57,8 @@ def _chosen_run(folder: Path, name: str | None) -> tuple[str, RunState]:
 
 def _table(sites: Sequence[SiteAccount]) -> Table:
     rows = [_shown(site) for site in sites]
-    titles = [title for title in ("share", "up", "down", "epsilon", "delta") if any(row[title] != _UNKNOWN for row in rows)]
+    optional = ("share", "up", "down", "epsilon", "delta", "neighbours")
+    titles = [title for title in optional if any(row[title] != _UNKNOWN for row in rows)]
     numbers = [Column(title, justify="right", no_wrap=True) for title in ("sampled", "answered", "dropped", *titles)]
     table = Table(Column("site", overflow="fold"), *numbers, Column("reasons", overflow="fold"), box=None, pad_edge=False)
     for row in rows:
@@ -75,6 +77,7 @@ def _shown(site: SiteAccount) -> dict[str, str]:
         "down": _UNKNOWN if site.bytes_down is None else filesize.decimal(site.bytes_down),
         "epsilon": _UNKNOWN if site.privacy is None else f"{site.privacy.epsilon:.3g}",
         "delta": _UNKNOWN if site.privacy is None else f"{site.privacy.delta:.3g}",
+        "neighbours": _UNKNOWN if site.privacy is None else site.privacy.neighbours or "not recorded",
         "reasons": _reasons(site),
     }
 
@@ -84,10 +87,10 @@ def _reasons(site: SiteAccount) -> str:
 
 
 def _exported(site: SiteAccount) -> dict[str, Any]:
-    epsilon, delta = site.privacy or (None, None)
+    privacy = site.privacy._asdict() if site.privacy else dict.fromkeys(Spent._fields)
     fields = {name: value for name, value in vars(site).items() if name != "privacy"}
     share = None if site.share is None else round(site.share, 6)
-    return fields | {"node": str(site.node), "share": share, "epsilon": epsilon, "delta": delta}
+    return fields | {"node": str(site.node), "share": share, **privacy}
 
 
 def _as_json(sites: Sequence[SiteAccount]) -> bytes:

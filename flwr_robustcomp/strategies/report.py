@@ -285,7 +285,8 @@ class RoundReport:
     bytes_from, bytes_to : mapping of int to int
         By node: ``bytes_received``, and ``bytes_sent`` with ``bytes_sent_ahead``.
     privacy : mapping of int to (float, float)
-        The epsilon and delta that a node has spent so far: as its `LocalPrivacy` reports, or else by the server's accountant.
+        The ``epsilon`` and ``delta`` that a node has spent so far, and the ``neighbours`` that they are for. That is
+        ``"replace-one"`` if its `LocalPrivacy` reports them, and ``"add-or-remove-one"`` if Flower's accountant has counted.
     former_ids : mapping of int to int
         In the first round in which the server sees a known site under a new id: that id, by each of the site's former ones.
     staleness : dict of int to int

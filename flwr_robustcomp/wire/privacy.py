@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from flwr.app import ConfigRecord, RecordDict
 
-__all__ = ["RECORD", "REPLIES_RECORD", "SPENT_RECORD", "Spent", "read", "records"]
+__all__ = ["RECORD", "REPLACE_ONE", "REPLIES_RECORD", "SPENT_RECORD", "Spent", "read", "records"]
 
 RECORD = "robustcomp.epsilon"
 """Name of the ConfigRecord of a training reply with the node's total ``epsilon`` so far, and its ``delta``."""
@@ -18,17 +18,26 @@ REPLIES_RECORD = "robustcomp.privacy"
 SPENT_RECORD = "robustcomp.privacy-spent"
 """Name of the checkpoint's ConfigRecord with the privacy accountant's state."""
 
+REPLACE_ONE = "replace-one"
+"""The neighbours for which `LocalPrivacy` counts, by Flower's name."""
+
 
 class Spent(NamedTuple):
-    """The differential privacy that a node has spent so far."""
+    """The differential privacy that a node has spent so far.
+
+    The guarantee is for ``neighbours`` that differ in one node: ``"replace-one"`` gives that node any other data set, and
+    ``"add-or-remove-one"`` leaves it out. The first needs twice the noise for the same epsilon. None stands for a record
+    that does not say.
+    """
 
     epsilon: float
     delta: float
+    neighbours: str | None
 
 
-def records(spent: Spent) -> dict[str, ConfigRecord]:
+def records(epsilon: float, delta: float) -> dict[str, ConfigRecord]:
     """Return the record under its name, to be added to a reply."""
-    return {RECORD: ConfigRecord({"epsilon": float(spent.epsilon), "delta": float(spent.delta)})}
+    return {RECORD: ConfigRecord({"epsilon": float(epsilon), "delta": float(delta)})}
 
 
 def read(content: RecordDict) -> Spent | None:
@@ -38,5 +47,5 @@ def read(content: RecordDict) -> Spent | None:
         return None
     epsilon, delta = record.get("epsilon"), record.get("delta")
     if isinstance(epsilon, float) and isinstance(delta, float) and 0 <= epsilon < math.inf and 0 < delta < 1:
-        return Spent(epsilon, delta)
+        return Spent(epsilon, delta, REPLACE_ONE)
     return None

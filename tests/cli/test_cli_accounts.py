@@ -104,6 +104,7 @@ def test_abandoned_rounds_count_only_for_privacy(main, tmp_path):
     assert {(site["sampled"], site["epsilon"]) for site in table(main, tmp_path).values()} == {(2, 5.0)}
     train(wards, tmp_path, 3)
     assert {(site["sampled"], site["epsilon"]) for site in table(main, tmp_path).values()} == {(3, 6.0)}
+    assert {site["neighbours"] for site in table(main, tmp_path).values()} == {"add-or-remove-one"}
 
 
 def test_a_node_reports_the_privacy_that_it_has_spent(main, tmp_path):
@@ -119,6 +120,7 @@ def test_a_node_reports_the_privacy_that_it_has_spent(main, tmp_path):
     assert len({site["sampled"] for site in sites}) > 1
     for site in sites:
         assert site["epsilon"] == pytest.approx(privacy_spent(noise_for(8.0, 6), site["sampled"]))
+        assert site["neighbours"] == "replace-one"
 
 
 @pytest.mark.parametrize("claim", [{}, {"epsilon": -1.0, "delta": 0.1}, {"epsilon": np.nan, "delta": 0.1}, {"epsilon": "1"}])

@@ -23,7 +23,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.privacy import noise_for, privacy_spent
 from flwr_robustcomp.randomness import generator, secret_gaussians
 from flwr_robustcomp.wire.flower.supernode import is_deployed
-from flwr_robustcomp.wire.privacy import REPLIES_RECORD, Spent
+from flwr_robustcomp.wire.privacy import REPLIES_RECORD
 
 __all__ = ["LocalPrivacy"]
 
@@ -184,7 +184,7 @@ class LocalPrivacy(TrainingMod):
 
     def account(self, spent: float) -> dict[str, ConfigRecord]:
         """Return the record that tells the server the epsilon of a total `cost` of ``spent``; none without noise."""
-        return wire.privacy.records(Spent(privacy_spent(spent**-0.5, 1, self.delta), self.delta)) if spent else {}
+        return wire.privacy.records(privacy_spent(spent**-0.5, 1, self.delta), self.delta) if spent else {}
 
     def counted(self, state: RecordDict) -> ConfigRecord:
         """Return the node's reply counter increased by one, as a record to store; raise if the privacy budget is spent."""

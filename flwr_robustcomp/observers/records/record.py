@@ -51,9 +51,9 @@ RoundRecord = dict[str, Any]
 A simulation's record depends only on its scenario; machine-dependent data go to other files (`cost`, `provenance`). A
 deployment's record adds ``kept_nodes``, ``late`` (nodes with no reply in time and no earlier update to reuse), ``arrived``
 (each node's reply time) and ``seconds`` (each phase's duration). Its ``norms`` are grouped into ``kept`` and ``trimmed``.
-By node, it has ``node_bytes`` (up and down), ``dropped_by`` (the stage), ``node_privacy`` (epsilon and delta), and under
-``former_ids`` the new id of a site. An app's `Recorder` writes that form in a simulation too, where ``node_names`` has the
-partitions of the unnamed nodes.
+By node, it has ``node_bytes`` (up and down), ``dropped_by`` (the stage), ``node_privacy`` (epsilon and delta),
+``node_neighbours`` (for which these hold), and under ``former_ids`` the new id of a site. An app's `Recorder` writes that form
+in a simulation too, where ``node_names`` has the partitions of the unnamed nodes.
 """
 
 LONGEST = 2**24

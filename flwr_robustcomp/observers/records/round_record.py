@@ -49,7 +49,8 @@ def deployed_record(report: RoundReport) -> RoundRecord:
     }
     if_any = {
         "dropped_by": {str(node): verdict.filter for node, verdict in report.filtered.items() if node in report.trimmed},
-        "node_privacy": {str(node): list(spent) for node, spent in sorted(report.privacy.items())},
+        "node_privacy": {str(node): [spent.epsilon, spent.delta] for node, spent in sorted(report.privacy.items())},
+        "node_neighbours": {str(node): spent.neighbours for node, spent in sorted(report.privacy.items())},
         "former_ids": {str(former): node for former, node in report.former_ids.items()},
     }
     record |= {field: values for field, values in if_any.items() if values}

@@ -20,7 +20,7 @@ __all__ = [
     "StartLine",
 ]
 
-FORMAT = 10
+FORMAT = 11
 """The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``.
 
 A change raises it, and `flwr_robustcomp.migrations.records` converts the former one.
@@ -117,6 +117,7 @@ class RoundLine(_Line):
     node_weights: dict[_Node, Annotated[float, Field(ge=0, le=1)]] = {}
     node_bytes: dict[_Node, Annotated[list[_Count], Field(min_length=2, max_length=2)]] = {}
     node_privacy: dict[_Node, Annotated[list[_Number | None], Field(min_length=2, max_length=2)]] = {}
+    node_neighbours: dict[_Node, Literal["replace-one", "add-or-remove-one"]] = {}
     dropped_by: dict[_Node, str] = {}
     former_ids: dict[_Node, _NodeId] = {}
     abstained_nodes: list[_NodeId] = []

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from flwr_robustcomp.observers.records.record import RoundRecord, node_names
 from flwr_robustcomp.observers.records.state import RunState
 from flwr_robustcomp.strategies.report import Reason
-from flwr_robustcomp.wire.privacy import Spent
+from flwr_robustcomp.wire.privacy import REPLACE_ONE, Spent
 
 __all__ = ["SiteAccount", "site_accounts"]
 
@@ -94,10 +94,12 @@ def _count_round(sites: dict[int, SiteAccount], record: RoundRecord) -> None:
 
 
 def _note_privacy(sites: dict[int, SiteAccount], record: RoundRecord) -> None:
+    """Keep each site's largest figure. Those for different neighbours do not compare, so its `LocalPrivacy` goes first."""
     for node, (epsilon, delta) in record.get("node_privacy", {}).items():
         site = sites[int(node)]
-        spent = Spent(float("inf") if epsilon is None else epsilon, delta or 0.0)
-        site.privacy = max(spent, site.privacy or spent)
+        neighbours = record.get("node_neighbours", {}).get(node)
+        spent = Spent(float("inf") if epsilon is None else epsilon, delta or 0.0, neighbours)
+        site.privacy = max(spent, site.privacy or spent, key=lambda each: (each.neighbours == REPLACE_ONE, *each[:2]))
 
 
 def _add_bytes(sites: dict[int, SiteAccount], rounds: Iterable[RoundRecord]) -> None:

@@ -217,7 +217,8 @@ class Server:
         if accountant is None:
             return result
         spent = accountant.get_privacy_spent()
-        privacy = dict.fromkeys(result.validated.asked, Spent(spent.epsilon, spent.delta))
+        neighbours = accountant.config.neighboring_relation.value
+        privacy = dict.fromkeys(result.validated.asked, Spent(spent.epsilon, spent.delta, neighbours))
         return replace(result, report=replace(result.report, privacy=privacy))
 
     def _pass_on(self, replies: Replies, adapter: StrategyAdapter) -> RoundResult:
