@@ -28,6 +28,7 @@ os.environ.update(
 _home = tempfile.TemporaryDirectory(prefix="flwr-home-")
 os.environ["FLWR_HOME"] = _home.name
 
+import numpy as np  # noqa: E402
 import pytest  # noqa: E402
 import torch  # noqa: E402
 from hypothesis import HealthCheck, settings  # noqa: E402
@@ -67,6 +68,12 @@ settings.load_profile("tests")
 def _identity() -> None:
     """Messages may be made in every test, as inside Flower's runners."""
     assume_identity(1)
+
+
+@pytest.fixture(autouse=True)
+def seeded_noise(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let Flower's privacy noise follow NumPy's seed, as in plain Flower. The tests of its secrecy override this fixture."""
+    monkeypatch.setattr("flwr_robustcomp.wire.flower.noise.secret_gaussians", np.random.standard_normal)
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -18,6 +18,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.callers import callers, inner_mods
 from flwr_robustcomp.wire.flower.clipping import check_arrays
+from flwr_robustcomp.wire.flower.noise import make_noise_secret
 
 if TYPE_CHECKING:
     from flwr.app import RecordDict
@@ -46,9 +47,12 @@ def check_mod_order() -> None:
 
 
 def check_local_noise(request: RecordDict) -> None:
-    """Raise `ConfigurationError` if Flower's `LocalDpMod` follows the running mod, and would leave an array unprotected."""
-    if not any(cls.__name__ == "LocalDpMod" for mod in inner_mods() for cls in type(mod).__mro__):
+    """Make the noise of a `LocalDpMod` after the running mod secret; `ConfigurationError` if it would miss an array."""
+    mechanisms = [cls for mod in inner_mods() for cls in type(mod).__mro__ if cls.__name__ == "LocalDpMod"]
+    if not mechanisms:
         return
+    for mechanism in mechanisms:
+        make_noise_secret(mechanism)
     for record in array_records(request).values():
         model = wire.npy.shared_model(record)
         check_arrays(model.stored, model.app_dtypes, "LocalDpMod", flower_clips=True)

@@ -33,6 +33,7 @@ from flwr_robustcomp.strategies.report import Reason, Rejection, listed
 from flwr_robustcomp.wire.flower import OldApiStrategy
 from flwr_robustcomp.wire.flower.callers import callers
 from flwr_robustcomp.wire.flower.clipping import check_arrays
+from flwr_robustcomp.wire.flower.noise import make_noise_secret
 from flwr_robustcomp.wire.flower.old_strategies import OLD_PRIVATE
 
 if TYPE_CHECKING:
@@ -99,11 +100,15 @@ def is_clipped(strategy: Any) -> bool:
 
 
 def check_wrapped(strategy: Any) -> None:
-    """Raise `ConfigurationError` unless this package's ``strategy`` keeps the guarantee of any wrapper in or around it."""
+    """Raise `ConfigurationError` unless this package's ``strategy`` keeps the guarantee of any wrapper in or around it.
+
+    From then on, such a wrapper draws its noise from the operating system.
+    """
     outer = enclosing_wrapper()
     if outer is not None:
         _check_around(outer, strategy)
         check_settings(strategy, type(outer).__name__, server_clips=False)
+        make_noise_secret(type(outer))
     adapter = strategy._server.adapter
     if adapter is None:
         return
@@ -112,6 +117,7 @@ def check_wrapped(strategy: Any) -> None:
     if inner is not None:
         _check_held(inner)
         check_settings(strategy, type(inner).__name__, server_clips=is_clipped(inner))
+        make_noise_secret(type(inner))
 
 
 def _check_around(wrapper: Any, strategy: Any) -> None:

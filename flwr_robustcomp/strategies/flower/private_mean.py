@@ -12,7 +12,7 @@ import numpy.typing as npt
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.wire.flower import LOG, OldApiStrategy, Parameters, parameters_to_ndarrays
-from flwr_robustcomp.wire.flower.clipping import holding_norm
+from flwr_robustcomp.wire.flower.clipping import adapting_norm
 
 __all__ = ["calibrated"]
 
@@ -48,7 +48,7 @@ def calibrated(wrapper: Any, *, has_own_code: bool) -> Iterator[None]:
         return model, metrics
 
     try:
-        with Hooks(inner, {method: aggregate}), holding_norm(wrapper):
+        with Hooks(inner, {method: aggregate}), adapting_norm(wrapper):
             yield
     finally:
         wrapper.num_sampled_clients = configured

@@ -120,7 +120,7 @@ class DenseAggregation:
     def _combine_once(self, decoded: AcceptedUpdates, clipped: Sequence[Outlier]) -> Combined:
         """Call the strategy's ``aggregate_train``, with the ``clipped`` values in place of outliers, and finish its model."""
         decoded_replies = self._decoded_replies(decoded)
-        if not self.adapter.has_own_code:  # which might keep a record, or test its type
+        if not (self.adapter.has_own_code or self.adapter.private):  # which might keep or replace a record, or test its type
             decoded_replies.empty_record = UNCOLLECTED
         decoded_replies.correct(clipped)
         self.adapter.warn_once("metrics", {outlier.name for outlier in clipped})

@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Iterator, Mapping
 from typing import Any, Self
 
+from flwr.serverapp.strategy import DifferentialPrivacyServerSideAdaptiveClipping, FedAvg
+
 from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS, Shaped
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.wire.flower.callers import callers
 
-__all__ = ["check_arrays", "holding_norm"]
+__all__ = ["adapting_norm", "check_arrays"]
+
+_ADAPTING = {"_geometric_update", "aggregate_fit"}
+"""The methods, of the new API and of the old, within which Flower adapts the clipping norm."""
 
 
 def check_arrays(model: Mapping[str, Shaped], app_dtypes: Mapping[str, str], mechanism: str, *, flower_clips: bool) -> None:
     """Raise `ConfigurationError` if Flower's wrapper or mod, named ``mechanism``, would leave an array unprotected.
 
     The dtypes are names, and ``app_dtypes`` has the original ones of converted arrays. Flower's noise is real, and is cast to
-    each array's dtype; from 1.45 on, integers get none at all. Its clipping skips scalars, and rounds to each array's dtype.
+    each array's dtype, so integers get none. Its clipping skips scalars, and rounds to each array's dtype.
     That only matters if ``flower_clips``, and this package does not clip again after it.
     """
     for name, array in model.items():
@@ -39,11 +46,11 @@ def check_arrays(model: Mapping[str, Shaped], app_dtypes: Mapping[str, str], mec
 
 
 @contextlib.contextmanager
-def holding_norm(wrapper: Any) -> Iterator[None]:
-    """Return a context for one aggregation, at whose end an adaptive wrapper's clipping norm changes.
+def adapting_norm(wrapper: Any) -> Iterator[None]:
+    """Return a context for one aggregation, at whose end an adaptive wrapper's clipping norm moves towards its quantile.
 
-    The wrappers of both APIs adapt it with ``*=`` before they scale the noise by it. A round in which it shrinks would get
-    less noise than its updates need, which were clipped to the larger norm.
+    Before Flower 1.46, the wrappers of both APIs have two faults. They lower the norm if too many updates were clipped, so
+    that it runs away. And they adapt it before they scale the noise by it, though the updates were clipped to the old norm.
     """
     norm = wrapper.clipping_norm
     held = wrapper.clipping_norm = _HeldNorm(norm)
@@ -60,5 +67,17 @@ class _HeldNorm(float):
     factor: float = 1
 
     def __imul__(self, factor: float) -> Self:
-        self.factor *= factor
+        is_flowers = any(callers("flwr", _ADAPTING))  # a subclass may have a rule of its own
+        self.factor *= 1 / factor if is_flowers and _flower_adapts_backwards() else factor
         return self
+
+
+@functools.cache
+def _flower_adapts_backwards() -> bool:
+    """Whether the installed Flower lowers the clipping norm after a round in which every update was clipped."""
+    adapt = getattr(DifferentialPrivacyServerSideAdaptiveClipping, "_geometric_update", None)
+    if adapt is None:
+        return False
+    wrapper = DifferentialPrivacyServerSideAdaptiveClipping(FedAvg(), 0.0, 1, initial_clipping_norm=1.0)
+    adapt(wrapper, 1.0)
+    return wrapper.clipping_norm < 1

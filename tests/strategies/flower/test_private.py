@@ -77,7 +77,7 @@ def test_noise_of_the_right_size_is_added_to_the_model() -> None:
 def test_adaptive_clipping_moves_and_a_checkpoint_keeps_where_it_is() -> None:
     strategy = wrapped(adaptive())
     moved(strategy, answers(strategy, XS, L1Sign()))
-    norm = CLIP * math.exp(-0.2 * (4 / 5 - 0.5))  # four of five were clipped
+    norm = CLIP * math.exp(0.2 * (4 / 5 - 0.5))  # four of five were clipped
     assert strategy.clipping_norm == pytest.approx(norm)
     state = stateful(strategy).state()
     other = wrapped(adaptive())
@@ -158,7 +158,7 @@ def test_whoever_does_not_tell_whether_it_clipped_is_left_out(bit: Any) -> None:
     (rejection,) = strategy.reports[-1].rejected
     assert (rejection.reason, "list adaptiveclipping_mod after the compression" in rejection.detail) == (Reason.METRICS, True)
     told_to = (NODES - 1) / NODES  # the rejected node counts with a zero update, which is not clipped
-    assert strategy.clipping_norm == pytest.approx(CLIP * math.exp(-0.2 * (told_to - 0.5)))
+    assert strategy.clipping_norm == pytest.approx(CLIP * math.exp(0.2 * (told_to - 0.5)))
 
 
 # -- the order ------------------------------------------------------------------------------------------------------------

@@ -112,7 +112,7 @@ def test_the_noise_of_an_adaptive_wrapper_fits_the_norm_that_it_clipped_to(api, 
             replies = [Message(content, reply_to=request({})) for content in contents]
             model = wrapper.aggregate_train(1, replies)[0]["w"].numpy()
     assert model.std() == pytest.approx(wrapper.noise_multiplier * 2.0 / NODES, rel=0.03)
-    assert type(wrapper.clipping_norm) is float and wrapper.clipping_norm == pytest.approx(2.0 * np.exp(-3), rel=0.5)
+    assert type(wrapper.clipping_norm) is float and wrapper.clipping_norm == pytest.approx(2.0 * np.exp(3), rel=0.5)
 
 
 @pytest.mark.parametrize("first", [0, 1])
