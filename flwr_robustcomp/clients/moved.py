@@ -10,7 +10,7 @@ import numpy as np
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values
-from flwr_robustcomp.compressors.packing.exact import fragility, replaced_arrays, unquantised_arrays
+from flwr_robustcomp.compressors.packing.exact import Fragility, fragility, moving_sums, replaced_arrays, unquantised_arrays
 from flwr_robustcomp.compressors.packing.layout import Layout, Slot
 from flwr_robustcomp.compressors.packing.packing import Span
 
@@ -47,8 +47,15 @@ class Moved:
     def unquantised(self, bits: int) -> set[str]:
         """Return the names of the arrays to send unquantised: small ones, and those that the noise of ``bits`` could ruin."""
         shapes = {slot.name: slot.sides for slot in self.layout.compressed}
-        fragile = unquantised_arrays(shapes, self.slots, lambda name: fragility(*self.values(self.slots[name]), bits))
-        return fragile | replaced_arrays(self.large())
+        sums = moving_sums({name: shapes[name] for name in self.slots}, self._values_of, bits)
+
+        def fragile(name: str) -> Fragility:
+            return Fragility.ENTRIES if name in sums else fragility(*self._values_of(name), bits)
+
+        return unquantised_arrays(shapes, self.slots, fragile) | replaced_arrays(self.large())
+
+    def _values_of(self, name: str) -> tuple[Values, Values]:
+        return self.values(self.slots[name])
 
     def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
         """Return ``spans``, the separately compressed slices of the update, with their compressors adapted to this reply.

@@ -15,10 +15,12 @@ empty ``uncompressed`` setting turns the detection off. Constant arrays other th
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 import re
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from itertools import accumulate
@@ -30,6 +32,7 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.arraywise.folding import can_fold, sampled_places
+from flwr_robustcomp.compressors.coding.masks import Doubles, Integers
 from flwr_robustcomp.compressors.coding.values import Values, as_view
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.packing.layout import is_floating
@@ -48,6 +51,7 @@ __all__ = [
     "is_replaced",
     "is_small_model",
     "keeps_non_finite",
+    "moving_sums",
     "possible_statistics",
     "replaced_arrays",
     "same_values",
@@ -204,7 +208,7 @@ _SHORTEST_LINE = 16
 """A shorter row or column may be small by chance."""
 
 _LINE_SAMPLE = 32
-"""A line's size is estimated from at least so many of its entries."""
+"""A line's size is estimated from so many of its entries."""
 
 _SMALL_LINE = 1 / 8
 """A line is in smaller units if it is below this share of the median line. Trained layers seldom have such lines."""
@@ -231,6 +235,15 @@ _SHRINKING = 0.7
 """A line that a round shrinks by this factor is shedding the noise, if it is then below `_MOSTLY_NOISE` times that."""
 
 _MOSTLY_NOISE = 2.0
+
+_SAME_LOSS = 1 / 8
+"""Two entries decay alike if the shares that they lose differ by less than this part. Rounding and clipping explain that."""
+
+_IDLE_STEP = 1 / 2
+"""A line is idle if its other steps are below this share of its decay. On the downlink, they are the last round's noise."""
+
+_QUOTIENT_ERROR = 1 / 32
+"""The relative error that a line of a moving sum may gather over a run."""
 
 
 class Fragility(IntEnum):
@@ -276,7 +289,7 @@ def fragility(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2) 
       layer that begins at zero or is pruned has no value to lose there.
     - Many change but stay far below the noise, like coefficients and covariances of raw features.
     - Some decay into the noise; see `is_decaying`.
-    - A row or a column is in smaller units than the rest, and the noise is not small beside it; see `_drowns_a_line`.
+    - A line along any axis is in smaller units than the rest, and the noise is not small beside it; see `_drowns_a_line`.
 
     A folded array counts with the two bits of its folded entries. The noise of folding cancels over the rounds, and
     `compressors.arraywise.folding` limits it.
@@ -291,12 +304,35 @@ def fragility(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2) 
         return Fragility.ENTRIES
     if after.ndim < 2 or not old.any():  # the first update of a low rank has small lines by chance
         return Fragility.NONE
-    rows_before = before.reshape(len(before), -1)
-    rows_after = after.reshape(len(after), -1)
     update = noise / _NOISE[bits]
-    if _drowns_a_line(rows_before, rows_after, noise, update) or _drowns_a_line(rows_before.T, rows_after.T, noise, update):
+    if any(_drowns_a_line(before, after, axes, noise, update) for axes in _line_axes(after.shape)):
         return Fragility.LINE
     return Fragility.NONE
+
+
+@functools.lru_cache(maxsize=256)
+def _line_axes(shape: tuple[int, ...]) -> list[tuple[int, ...]]:
+    """Return each set of axes whose indices number the *lines* of an array: one axis, or all but one.
+
+    So a line is a row, a column, a channel of a kernel, or one of its inputs at one offset, in whatever order the axes are.
+    """
+    axes = [axis for axis, length in enumerate(shape) if length > 1]
+    choices = {*itertools.combinations(axes, 1), *itertools.combinations(axes, len(axes) - 1)} - {()}
+    return sorted(each for each in choices if math.prod(shape) >= _SHORTEST_LINE * math.prod(shape[axis] for axis in each))
+
+
+@functools.lru_cache(maxsize=256)
+def _line_places(shape: tuple[int, ...], axes: tuple[int, ...]) -> tuple[Integers, Integers]:
+    """Return the flat index at which each line begins, and the offsets from there of a sample of its entries."""
+    strides = [math.prod(shape[axis + 1 :]) for axis in range(len(shape))]
+
+    def offsets(along: Sequence[int], most: int | None = None) -> Integers:
+        lengths = [shape[axis] for axis in along]
+        count = math.prod(lengths)
+        numbers = np.arange(count) if most is None else np.sort(sampled_places(count)[: min(count, most)])
+        return np.asarray(np.dot([strides[axis] for axis in along], np.unravel_index(numbers, lengths)))
+
+    return offsets(axes), offsets([axis for axis in range(len(shape)) if axis not in axes], _LINE_SAMPLE)
 
 
 def _drowns_entries(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], noise: float) -> bool:
@@ -310,17 +346,15 @@ def _drowns_entries(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], 
 
 
 @np.errstate(all="ignore")  # a line of zeros or infinities meets no condition
-def _drowns_a_line(before: npt.NDArray[Any], after: npt.NDArray[Any], noise: float, update: float) -> bool:
-    """Whether ``noise`` would drown a row in small units. It and the ``update`` are root mean squares over the whole matrix.
+def _drowns_a_line(before: Values, after: Values, axes: tuple[int, ...], noise: float, update: float) -> bool:
+    """Whether ``noise`` would drown a line in small units. It and the ``update`` are root mean squares over the whole array.
 
-    Such a row is far smaller than most, and near the noise. It also trains, whereas a dead channel only decays slowly. And it
+    Such a line is far smaller than most, and near the noise. It also trains, whereas a dead channel only decays slowly. And it
     does not outgrow the noise, as a new layer does: either its steps are well below that, or training undoes the last noise.
     """
-    rows, width = after.shape
-    if width < _SHORTEST_LINE or rows < 2:
-        return False
-    columns = slice(None, None, max(1, width // _LINE_SAMPLE) | 1)
-    new = after[:, columns].astype(np.float32)
+    starts, offsets = _line_places(after.shape, axes)
+    places = starts[:, None] + offsets  # (lines, sample)
+    new = after.take(places).astype(np.float32)
     sizes = _root_mean_squares(new)
     if not np.count_nonzero(sizes < min(_NEAR_NOISE * noise, _SMALL_LINE * sizes.max())):
         return False
@@ -328,7 +362,7 @@ def _drowns_a_line(before: npt.NDArray[Any], after: npt.NDArray[Any], noise: flo
     small = np.flatnonzero((sizes < min(_NEAR_NOISE * noise, _SMALL_LINE * usual_size)) & (sizes > _DEAD_LINE * usual_size))
     sizes = sizes[small]
     new = new[small].astype(np.float64)
-    old = before[small][:, columns].astype(np.float64)
+    old = before.take(places[small]).astype(np.float64)
 
     decayed = old * np.nan_to_num(np.vecdot(new, old) / np.vecdot(old, old))[:, None]
     own_steps = _root_mean_squares(new - decayed)
@@ -391,6 +425,72 @@ def _noise(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], bits: int
     """Return the root mean square of the noise that quantising the update from ``old`` to ``new`` adds."""
     with np.errstate(over="ignore", invalid="ignore"):
         return _NOISE[bits] * array_norm(new - old) / math.sqrt(old.size)
+
+
+def moving_sums(shapes: Mapping[str, tuple[int, ...]], values: Callable[[str], tuple[Values, Values]], bits: int) -> set[str]:
+    """Return the names of the arrays that would be ruined if the app divides them by a moving count of the same model.
+
+    ``shapes`` are those of the changed arrays, and ``values`` returns an array before and after the change.
+
+    Alone, an idle line of a moving sum looks like a dead unit under weight decay. But a count is non-negative and gets only
+    non-negative increments, so its idle entries are those that shrink the most. A sum's lines at their indices shrink by the
+    same factor, whatever that is.
+    """
+    large = {name: shape for name, shape in shapes.items() if math.prod(shape) > SMALL_ARRAY}
+    by_lengths = defaultdict(list)
+    for name, shape in shapes.items():
+        by_lengths[tuple(length for length in shape if length > 1)].append(name)
+    sums = set()
+    for lengths, names in by_lengths.items():
+        candidates = [(name, axes) for name, shape in large.items() for axes in _axes_of_lengths(shape, lengths)]
+        if not (lengths and candidates):
+            continue
+        idle = [_fastest_shrinking(before, after) for before, after in map(values, names) if is_non_negative(after)]
+        if idle:
+            lines, factors = map(np.concatenate, zip(*idle, strict=True))
+            sums.update(name for name, axes in candidates if _drowns_idle_lines(*values(name), axes, lines, factors, bits))
+    return sums
+
+
+@functools.lru_cache(maxsize=1024)
+def _axes_of_lengths(shape: tuple[int, ...], lengths: tuple[int, ...]) -> list[tuple[int, ...]]:
+    """Return each way to pick some axes of a shape, but not all, that have these lengths."""
+    choices = itertools.product(*([axis for axis, side in enumerate(shape) if side == length] for length in lengths))
+    return [axes for axes in choices if len(set(axes)) == len(axes) < len(shape)]
+
+
+@np.errstate(all="ignore")
+def _fastest_shrinking(before: Values, after: Values) -> tuple[Integers, Doubles]:
+    """Return the flat indices of the entries that lose about the largest share, and the factors by which they shrink."""
+    factors = after.ravel().astype(np.float64) / before.ravel().astype(np.float64)
+    losses = np.where(factors > 0, 1 - factors, 0.0)
+    indices = np.flatnonzero(losses > (1 - _SAME_LOSS) * losses.max(initial=0))
+    return indices, factors[indices]
+
+
+@np.errstate(all="ignore")
+def _drowns_idle_lines(
+    before: Values, after: Values, axes: tuple[int, ...], lines: Integers, factors: Doubles, bits: int
+) -> bool:
+    """Whether one of these lines does little but shrink by its factor c, and gathers too much noise for its size.
+
+    Beside the line, the noise of the round before last counts c times as much as the last one's. So the noise of the whole run
+    adds up to noise / sqrt(1 - c^2). That of the shrinking itself falls along with the line, and is left out.
+    """
+    starts, offsets = _line_places(after.shape, axes)
+    places = starts[lines, None] + offsets
+    old = before.take(places).astype(np.float64)
+    new = after.take(places).astype(np.float64)
+    sizes = _root_mean_squares(old)
+    losses = 1 - np.vecdot(new, old) / np.vecdot(old, old)
+    other_steps = _root_mean_squares(new - factors[:, None] * old)
+    is_idle = (abs(losses / (1 - factors) - 1) < _SAME_LOSS) & (other_steps < _IDLE_STEP * losses * sizes)
+    if not is_idle.any():
+        return False
+    factors = factors[is_idle]
+    all_old, all_new = _sampled(before, after)
+    errors = _noise(factors.mean() * all_old, all_new, bits) / np.sqrt(1 - factors**2)
+    return bool((errors > _QUOTIENT_ERROR * sizes[is_idle]).any())
 
 
 def is_replaced(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:

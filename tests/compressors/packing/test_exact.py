@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import numpy as np
 import pytest
 import torch
@@ -26,6 +28,7 @@ from flwr_robustcomp.compressors.packing.exact import (
     Fragility,
     fragility,
     is_mask,
+    moving_sums,
     possible_statistics,
     statistics_of,
     unquantised_arrays,
@@ -275,6 +278,56 @@ def with_a_small_column(size, step, seed):
 )
 def test_a_small_column_is_fragile_only_if_rounding_would_matter_to_it(size, step, verdict):
     assert {fragility(*with_a_small_column(size, step, seed)) for seed in range(3)} == {verdict}
+
+
+@pytest.mark.parametrize("shape", [(64, 48), (5, 24, 32), (3, 3, 24, 32)])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_small_line_is_found_in_every_order_of_the_axes(seed, shape):
+    rng = np.random.default_rng(seed)
+    index = [int(rng.integers(length)) for length in shape]
+    a_slice = (..., index[-2], slice(None))
+    a_fibre = (*index[:-1], slice(None))
+    for line, verdict in [(slice(0), Fragility.NONE), (a_slice, Fragility.LINE), (a_fibre, Fragility.LINE)]:
+        units = np.ones(shape)
+        units[line] = 1e-3
+        before = units * rng.normal(size=shape)
+        after = before + 0.1 * units * rng.normal(size=shape)
+        for order in itertools.permutations(range(len(shape))):
+            assert fragility(before.transpose(order).copy(), after.transpose(order).copy()) is verdict
+
+
+def sums_among(arrays):
+    return moving_sums({name: after.shape for name, (_, after) in arrays.items()}, arrays.__getitem__, 2)
+
+
+@pytest.mark.parametrize("factor", [0.5, 0.95, 0.999, 0.99999])
+@pytest.mark.parametrize("codes", [(128,), (4, 32)])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_one_idle_line_of_a_moving_sum_is_found_at_any_decay_and_in_any_layout(seed, codes, factor):
+    rng = np.random.default_rng(seed)
+    used = (rng.permutation(128) > 0).reshape(codes)
+    counts = np.where(used, 1.0, 1e-3)
+    sums = counts[..., None] * rng.normal(size=(*codes, 16))
+    new_sums = factor * sums + (1 - factor) * used[..., None] * rng.normal(size=sums.shape)
+    order = rng.permutation(sums.ndim)
+    arrays = {
+        "sums": (sums.transpose(order), new_sums.transpose(order)),
+        "counts": (counts, factor * counts + (1 - factor) * used),
+        "weights": (sums, sums + 0.1 * counts[..., None] * rng.normal(size=sums.shape)),
+    }
+    assert sums_among(arrays) == {"sums"}
+
+
+@pytest.mark.parametrize("factor", [0.9, 0.99, 0.9999])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_dead_channels_and_their_scales_under_weight_decay_are_no_moving_sums(seed, factor):
+    alive = rows(0.7, seed)
+    scales = np.ones(SHAPE[0])
+    arrays = {
+        "weights": (normal(seed, 0), factor * normal(seed, 0) + 0.1 * alive * normal(seed, 1)),
+        "scales": (scales, factor * scales + 0.03 * (alive * normal(seed, 2))[:, 0]),
+    }
+    assert not sums_among(arrays)
 
 
 @pytest.mark.parametrize(("verdict", "exact"), [(Fragility.NONE, ""), (Fragility.LINE, "a"), (Fragility.ENTRIES, "ab")])
