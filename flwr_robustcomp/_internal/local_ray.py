@@ -9,13 +9,14 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import secrets
 import site
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-__all__ = ["local_ray_environment", "start_local_ray", "with_variables"]
+__all__ = ["local_ray_environment", "start_local_ray", "with_ray_token", "with_variables"]
 
 _VARIABLES = {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # despite the name, it means loopback on every system
@@ -37,6 +38,29 @@ def start_local_ray(ray: Any, **options: Any) -> None:
         patch.object(ray._private.node.Node, "start_log_monitor"),  # it only forwards the workers' output
     ):
         ray.init(address="local", include_dashboard=False, resources=dict(_RESOURCES), **options)
+
+
+@contextlib.contextmanager
+def with_ray_token(ray: Any) -> Iterator[None]:
+    """Make a Ray that starts within the context ask for a new, secret token, unless the user has set ``RAY_AUTH_MODE``.
+
+    Ray runs any code that it is sent, and every user of the machine can reach loopback.
+    """
+    if "RAY_AUTH_MODE" in os.environ:
+        yield
+        return
+    try:
+        with with_variables({"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}):
+            _read_authentication(ray)
+            yield
+    finally:
+        _read_authentication(ray)
+
+
+def _read_authentication(ray: Any) -> None:
+    """Let Ray read its variables again. It keeps the mode and the token for the rest of a process."""
+    ray._raylet.AuthenticationTokenLoader.instance().reset_cache()
+    ray._raylet.Config.initialize("")
 
 
 def local_ray_environment(home: Path) -> dict[str, str]:

@@ -17,7 +17,7 @@ from flwr_robustcomp.errors import ConfigurationError, NodeError, WorkerError, r
 from flwr_robustcomp.simulations.engines.grid import LocalGrid
 from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
 from flwr_robustcomp.simulations.engines.parcel import Parcel, seal, unseal
-from flwr_robustcomp.simulations.engines.ray_session import gpu_share, is_cluster, ray_session
+from flwr_robustcomp.simulations.engines.ray_session import gpu_options, gpu_share, is_cluster, ray_session
 from flwr_robustcomp.simulations.engines.ray_workers import (
     LOG,
     capacity,
@@ -142,7 +142,7 @@ class RayGrid(LocalGrid):
             some_gpu = 1e-4  # so that only the machines with a GPU count
         workers = min(asked or capacity(ray, some_gpu) or 1, len(self.partition_of))
         share = gpu_share(ray, workers) if gpus else 0.0
-        actor = ray.remote(num_cpus=int(reserving), num_gpus=share)(_ShardActor)
+        actor = ray.remote(num_cpus=int(reserving), **gpu_options(ray, share))(_ShardActor)
         self._actors = [actor.remote() for _ in range(workers)]
         starting = {one.ready.remote(): one for one in self._actors}
         started: list[Any] = []

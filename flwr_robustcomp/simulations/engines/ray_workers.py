@@ -107,7 +107,7 @@ def _refuse(lacks: dict[str, str]) -> None:
 
 
 def _on_cpu(scenario: Scenario) -> Scenario:
-    """Return a scenario that can be built without a GPU, which Ray hides from a task that reserves none."""
+    """Return a scenario that can be built by a task that reserves no GPU."""
     if scenario.problem.name != "classification":
         return scenario
     return scenario.model_copy(update={"problem": Component(**scenario.problem.model_dump() | {"device": "cpu"})})

@@ -17,7 +17,7 @@ from flwr_robustcomp._internal.heap import freeze_imports
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.apps.confinement import OutsideWriteError
 from flwr_robustcomp.simulations.apps.folder import archive, remove_workspaces_of, workspace
-from flwr_robustcomp.simulations.engines.ray_session import gpu_share, is_cluster, ray_session
+from flwr_robustcomp.simulations.engines.ray_session import gpu_options, gpu_share, is_cluster, ray_session
 from flwr_robustcomp.simulations.engines.ray_workers import (
     LOG,
     capacity,
@@ -125,7 +125,7 @@ def run_on_ray(
 def _task(ray: Any, gpus: float) -> Any:
     """Return `_run` as a Ray task. With a GPU it ends its worker, because a process keeps its device and that memory."""
     max_calls = 1 if gpus else 0  # Ray reads 0 as no limit
-    return ray.remote(num_cpus=1, num_gpus=gpus, max_calls=max_calls, max_retries=_RETRIES)(_run)
+    return ray.remote(num_cpus=1, max_calls=max_calls, max_retries=_RETRIES, **gpu_options(ray, gpus))(_run)
 
 
 class _Shortage:

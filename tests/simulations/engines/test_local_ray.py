@@ -31,16 +31,33 @@ def observe():
     return {"home": home, "hosts": sorted({one.laddr.ip.removeprefix("::ffff:") for one in listening})}
 """
 _OURS = """
+import grpc
 from flwr_robustcomp.simulations.engines.ray_session import ray_session
 
 def settings():
     return {name: value for name, value in os.environ.items() if name.startswith("RAY_") or name == "HOME"}
+
+def _answers(address, environ):
+    # Ask this Ray for its id, as another program on the machine could.
+    from ray.core.generated import gcs_service_pb2, gcs_service_pb2_grpc
+    token = [("authorization", f"Bearer {environ['RAY_AUTH_TOKEN']}")] if "RAY_AUTH_TOKEN" in environ else []
+    with grpc.insecure_channel(address) as channel:
+        try:
+            stub = gcs_service_pb2_grpc.NodeInfoGcsServiceStub(channel)
+            stub.GetClusterId(gcs_service_pb2.GetClusterIdRequest(), metadata=token, timeout=60)
+        except grpc.RpcError as error:
+            assert error.code() == grpc.StatusCode.UNAUTHENTICATED, error
+            return False
+    return True
 
 before = settings()
 with ray_session(num_cpus=1):
     seen = observe()
     programs = {os.path.basename(word) for child in psutil.Process().children() for word in child.cmdline()[:3]}
     assert "raylet" in programs and programs.isdisjoint({"monitor.py", "log_monitor.py", "dashboard.py"}), programs
+    address = ray.get_runtime_context().gcs_address
+    assert _answers(address, os.environ) and not _answers(address, {})
+assert ray._raylet.get_authentication_mode() == ray._raylet.AuthenticationMode.DISABLED
 print(json.dumps(seen | {"unchanged": settings() == before and ray._private.ray_constants.ENABLE_RAY_CLUSTER}))
 """
 _STOCK = """

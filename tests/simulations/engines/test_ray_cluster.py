@@ -20,7 +20,7 @@ from flwr.clientapp import ClientApp
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import RayGrid, run_scenario
-from flwr_robustcomp.simulations.engines.ray_session import gpu_share, ray_session
+from flwr_robustcomp.simulations.engines.ray_session import gpu_options, gpu_share, ray_session
 from flwr_robustcomp.simulations.engines.ray_workers import _version_check, capacity, may_use_gpu
 from flwr_robustcomp.simulations.runs.ray_sweep import _Progress, _Rounds
 from tests.simulations.kit import alive, descendants, gone, nothing_left_running, small
@@ -135,10 +135,13 @@ def test_an_existing_cluster_shares_its_gpu_and_is_left_running() -> None:
             seen = [reply.content["seen"] for reply in grid.send_and_receive(messages, timeout=60)]
         with ray_session(address) as ray:
             assert ray.cluster_resources()["CPU"] == 2
+            visible = ray.remote(**gpu_options(ray, 0.0))(lambda: os.environ.get("CUDA_VISIBLE_DEVICES"))
+            unreserved = ray.get(visible.remote(), timeout=120)
         assert alive(processes) == processes
         assert not gone(descendants() - before)
     assert len({worker["pid"] for worker in seen}) == 2
-    assert {worker["gpus"] for worker in seen} == {"0"}  # Ray shows an actor that asks for none an empty list
+    assert {worker["gpus"] for worker in seen} == {"0"}
+    assert unreserved == ""
 
 
 def _closed_port() -> int:
