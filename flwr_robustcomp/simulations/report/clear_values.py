@@ -1,4 +1,4 @@
-"""Hides the values of an app's configs in a report, whatever the folder holds."""
+"""Hides the values of an app's configs in a report, and the hashes against which they could be guessed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["ClearValues", "redacted_run"]
 
 
 class ClearValues:
-    """Hides the configs of one folder. They are numbered, because a slow digest of each could stall the report."""
+    """Hides the configs of one folder. A number stands for each version of the app's files and configs."""
 
     def __init__(self) -> None:
         self._numbers: dict[str, int] = {}
@@ -31,14 +31,11 @@ class ClearValues:
         app = suite.cells()[0].scenario.app if "app" in suite.base else None
         if app is None:
             return suite
-        return suite.model_copy(update={"base": suite.base | {"app": app.without_values().model_dump()}})
+        return suite.model_copy(update={"base": suite.base | {"app": self._app(app, ()).model_dump()}})
 
     def _app(self, app: FlowerApp, swept: Collection[str]) -> FlowerApp:
-        hidden = app.without_values(swept)
-        if hidden == app:
-            return app
         number = self._numbers.setdefault(app.model_dump_json(), len(self._numbers) + 1)
-        return hidden.model_copy(update={"config_digest": f"configs {number}"})
+        return app.without_values(swept).model_copy(update={"digest": f"version {number}", "config_digest": ""})
 
 
 def redacted_run(line: CellLine | None, records: Sequence[RoundRecord]) -> tuple[CellLine | None, list[RoundRecord]]:

@@ -50,6 +50,11 @@ def test_a_trial_stores_no_value_even_if_the_app_quotes_it(tmp_path, main):
     for name in ("rounds.jsonl", "report.html"):
         assert "AssertionError" in (out / name).read_text("utf-8")
     assert not leaks(out.iterdir())
+    page, _, tables = report(out, csv=tmp_path / "csv")
+    shared = "".join(file.read_text("utf-8") for file in (page, *tables))
+    for line in read_cells(out):  # a password could be guessed against each of these hashes
+        app = line.scenario["app"]
+        assert not [digest for digest in (line.cell, app["digest"], app["config_digest"]) if digest in shared]
 
     copied = main(*shlex.split(read_study(out).starts[-1]["command"])[1:])
     assert copied.returncode and "give them again" in copied.stderr
