@@ -105,10 +105,13 @@ def compare_command(
 
 
 def _write_report(out: Path, reuse: Reuse) -> None:
+    from flwr_robustcomp.observers.charts.library import NO_ADDRESS_SPACE, can_draw
     from flwr_robustcomp.simulations.report import PAPER_FOLDER, report_for_paper
 
     say("", *reuse.summary(out))
     say(f"report: {report_for_paper(out)}", f"tables and figures: {out / PAPER_FOLDER}")
+    if not can_draw():
+        say(f"The figures are only in the report, because {NO_ADDRESS_SPACE}.")
 
 
 def _print_findings(findings: Sequence[Finding]) -> None:

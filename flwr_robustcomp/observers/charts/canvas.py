@@ -7,8 +7,8 @@ import math
 from functools import lru_cache
 from typing import Any
 
-from flwr_robustcomp.errors import printable
-from flwr_robustcomp.observers.charts.library import converter
+from flwr_robustcomp.errors import ConfigurationError, printable
+from flwr_robustcomp.observers.charts.library import NO_ADDRESS_SPACE, can_draw, converter
 from flwr_robustcomp.observers.charts.series import Axis
 
 __all__ = ["CONFIG", "HEIGHT", "HIDDEN", "ZOOM", "Spec", "axis", "drawing", "escaped", "frame", "number", "scale"]
@@ -124,4 +124,6 @@ def drawing(spec: Spec, *, width: int = 560) -> str:
 
 @lru_cache(maxsize=1000)
 def _drawn(spec: str) -> str:
+    if not can_draw():
+        raise ConfigurationError(f"figures must be left out, because {NO_ADDRESS_SPACE}")
     return str(converter().vegalite_to_svg(spec, config=CONFIG | {"font": _DRAWING_FONT}, allowed_base_urls=[]))

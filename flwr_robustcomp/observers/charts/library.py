@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import mmap
+import sys
 from functools import cache
 from types import ModuleType
 
@@ -11,9 +13,25 @@ from flwr_robustcomp._internal.files import open_regular, replace_file
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire.flower.supernode import flower_home
 
-__all__ = ["converter", "library"]
+__all__ = ["NO_ADDRESS_SPACE", "can_draw", "converter", "library"]
 
 _ENTRY = "window.vegaEmbed = vegaEmbed;"
+
+_ADDRESS_SPACE = 65 << 30
+"""The bytes that the converter's JavaScript engine reserves, without using them. If it cannot, it aborts the process."""
+
+NO_ADDRESS_SPACE = "drawing a chart reserves 65 GiB of address space, which ulimit -v does not allow"
+
+
+@cache
+def can_draw() -> bool:
+    """Whether the `converter` may draw charts in this process. Batch schedulers often limit the address space."""
+    if sys.platform == "linux":
+        try:
+            mmap.mmap(-1, _ADDRESS_SPACE, flags=mmap.MAP_PRIVATE, prot=0).close()
+        except OSError:
+            return False
+    return True
 
 
 def converter() -> ModuleType:

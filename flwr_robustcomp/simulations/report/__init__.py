@@ -10,6 +10,7 @@ from pathlib import Path
 from flwr_robustcomp._internal.files import foreign_link, replace_file
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, printable
+from flwr_robustcomp.observers.charts.library import can_draw
 from flwr_robustcomp.simulations.report.differences import pairs
 from flwr_robustcomp.simulations.report.export import Format, check_format, export_figures, export_tables, remove_outdated
 from flwr_robustcomp.simulations.report.page import chapters, left_out, render_page, render_pairs
@@ -97,7 +98,7 @@ def report(
 def report_for_paper(folder: Path) -> Path:
     """Write a folder's report, and its main tables and figures to `PAPER_FOLDER`; return the page.
 
-    The tables are CSV and LaTeX, and the figures PDF.
+    The tables are CSV and LaTeX, and the figures PDF. A process that cannot draw leaves the figures out.
     """
     study = read_study(folder)
     trial = verdict_of(study)
@@ -109,7 +110,8 @@ def report_for_paper(folder: Path) -> Path:
     swept_tables = [(sweep.name, block.table) for sweep in swept for block in sweep.blocks]
     files = export_tables(main, target, "csv", [*swept_tables, ("", run_table(study))], only_results=True)
     files += export_tables(main, target, "tex", swept_tables, only_results=True)
-    files += export_figures(main, target, "pdf", swept)
+    if can_draw():
+        files += export_figures(main, target, "pdf", swept)
     remove_outdated(target, files)
     return page
 

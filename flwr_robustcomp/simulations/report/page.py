@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.observers.charts import specs as charts
-from flwr_robustcomp.observers.charts.library import library
+from flwr_robustcomp.observers.charts.library import can_draw, library
 from flwr_robustcomp.observers.charts.palette import look, style_sheet
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.cards import Card, cards
@@ -347,7 +347,7 @@ def _environment() -> Environment:
         "palette": style_sheet(),
         "specification": charts.specification,
         "still": _still(),
-        "stills": STILLS,
+        "stills": STILLS if can_draw() else 0,
     }
     return environment
 
