@@ -148,7 +148,7 @@ def _read(file: Path, modified: int, label: str) -> Table:
     if label.isdecimal() and label not in table.columns and _header_is_data(whole := read_table(file, header=False), label):
         table = whole
     if label.isdecimal() and len(table.columns) > 2 and list(table.rows[0]) == [str(i) for i in range(len(table.columns))]:
-        _warn(f"{file}, line {table.lines[0]} looks like a header from pandas, and is read as data: delete it if it is one")
+        raise table.error(0, "this looks like a header from pandas: delete it if it is one, or else move it down")
     if table.truncated:
         raise table.error(-1, f"the file is truncated: its last row must have {len(table.columns)} cells")
     return table
@@ -173,6 +173,10 @@ def _labelled(table: Table, label: str) -> Table:
     missing = {cell for cell in set(cells) if is_missing(cell)}
     classes = set(cells) - missing
     if not (classes and all(map(is_number, classes))):
+        if doubtful := {cell for cell in missing.difference(_NO_VALUE) if cell.casefold() not in ("none", "-")}:
+            row = next(row for row, cell in enumerate(cells) if cell in doubtful)
+            advice = "empty such cells if it marks a missing value, or give the class another name"
+            raise table.error(row, f"column {label} must hold classes, got {cells[row]!r}: {advice}")
         missing.intersection_update(_NO_VALUE)
     if not missing:
         return table
@@ -262,15 +266,13 @@ def _is_misspelling(name: str, other: str, *, rare: bool) -> bool:
 
 
 def _warn_of_odd_classes(column: str, cells: Sequence[str]) -> None:
-    """Warn of classes that look like a missing value, a misspelling of a larger class, or a stray row."""
+    """Warn of classes that look like a misspelling of a larger class, or like a stray row."""
     ranked = Counter(cells).most_common()
     for rank, (name, count) in enumerate(ranked):
         larger = ranked[: min(rank, _MAX_CATEGORIES)]
         near = next((other for other, size in larger if _is_misspelling(name, other, rare=size >= 10 * count)), None)
         becomes = f"column {column}: {name!r} ({count} rows) becomes a class of its own"
-        if is_missing(name) and name not in ("none", "-"):
-            _warn(f"{becomes}: empty these cells if it marks a missing value")
-        elif near is not None:
+        if near is not None:
             _warn(f"{becomes} beside {near!r}: correct it if it is misspelt")
         elif count == 1 and len(ranked) <= _MANY and len(cells) >= 10 * len(ranked):
             _warn(f"{becomes}: correct or delete the row if it is a slip or a total")
@@ -333,7 +335,7 @@ def _encoded(tables: Sequence[Table], column: str, training: npt.NDArray[np.bool
     ``training`` masks the training rows, which give the mean and standard deviation.
     """
     cells = _cells(tables, column)
-    return _standardised(tables, column, training) if _is_quantity(cells) else _one_hot(column, cells)
+    return _standardised(tables, column, training) if _is_quantity(cells) else _one_hot(tables, column, cells)
 
 
 def _standardised(tables: Sequence[Table], column: str, training: npt.NDArray[np.bool_]) -> _Floats:
@@ -351,15 +353,16 @@ def _standardised(tables: Sequence[Table], column: str, training: npt.NDArray[np
     return np.where(np.isnan(values), 0.0, (values - known.mean()) / (known.std() or 1.0))[:, None]
 
 
-def _one_hot(column: str, cells: Sequence[str]) -> _Floats:
+def _one_hot(tables: Sequence[Table], column: str, cells: Sequence[str]) -> _Floats:
     categories = _categories(cells)
     texts = [text for text in non_numbers(categories) if text]
-    read_as = f"column {column!r} is read as {len(categories)} categories"
     if len(categories) - len(texts) > max(_MANY, len(texts)):
-        _warn(f"{read_as}, and not as numbers, because of {texts[0]!r}: correct the column or, {_LEAVE_OUT}")
-    elif len(categories) > max(len(cells) / 2, _MANY):
+        places = ((table, row, cell) for table in tables for row, cell in enumerate(table.texts(column)))
+        table, row, cell = next(place for place in places if place[2].casefold() in texts)
+        raise table.error(row, f"column {column} must hold numbers, got {cell!r}: correct such cells or, {_LEAVE_OUT}")
+    if len(categories) > max(len(cells) / 2, _MANY):
         _warn(f"column {column!r} has another text in most rows, as ids, notes and timestamps do: {_LEAVE_OUT}")
     elif texts and all(map(_TIMESTAMP.match, texts)):
-        _warn(f"{read_as}, and not as dates or times: {_LEAVE_OUT}")
+        _warn(f"column {column!r} is read as {len(categories)} categories, and not as dates or times: {_LEAVE_OUT}")
     codes = {text: code for code, text in enumerate(categories)}
     return np.eye(len(categories), dtype=np.float32)[[codes.get(cell, 0) for cell in cells]]

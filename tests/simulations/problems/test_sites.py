@@ -201,17 +201,28 @@ def test_another_encoding_is_no_workbook(tmp_path):
     [
         (table("2024-01-31,{y}"), "y", "'x' is read as 1 categories, and not as dates"),
         (table("{i},{y}"), "y", "'x' only counts the rows"),
-        (table("{x},{y}") + 6 * "<5,a\n", "y", "not as numbers, because of '<5'"),
         (table("{x}.5,{y}", rows=90), "x", "gives 31 classes"),
-        (table("{x},{y}") + 9 * "1,NA\n", "y", "marks a missing value"),
         (table("{x},{y}") + "450,Total\n", "y", "'total' (1 rows)"),
-        (table("{x},1,{y}", "0,1,2\n"), "3", "header from pandas"),
     ],
-    ids=["dates", "row numbers", "bounds", "measured label", "NA", "total", "pandas"],
+    ids=["dates", "row numbers", "measured label", "total"],
 )
 def test_doubtful_readings_get_a_warning(tmp_path, text, label, warning, caplog):
     read(tmp_path, text, label)
     assert warning in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("text", "label", "named"),
+    [
+        (table("{x},{y}") + 6 * "<5,a\n", "y", "line 32: .*'<5'"),
+        (table("{x},{y}") + 9 * "1,NA\n", "y", "line 32: .*'NA'"),
+        (table("{x},1,{y}", "0,1,2\n"), "3", "line 1: .*header"),
+    ],
+    ids=["numbers as categories", "a missing value as a class", "a header as data"],
+)
+def test_a_reading_that_would_change_the_data_is_refused_with_its_line(tmp_path, text, label, named):
+    with pytest.raises(ConfigurationError, match=named):
+        read(tmp_path, text, label)
 
 
 @pytest.mark.parametrize(
