@@ -175,6 +175,7 @@ def _wrap_in_defence(strategy: Any, settings: Settings, options: Mapping[str, An
         protected = Protected(strategy, defence, differences=settings.reply == "update")
     check_wrapped(defence)
     protected._adapter.replaced = replaced
+    protected._adapter.assumes_weights = "reply" not in settings.model_fields_set
     vars(protected)["_params"] = settings.strategy.params
     return protected  # type: ignore[no-any-return]
 

@@ -41,6 +41,7 @@ from flwr_robustcomp.strategies.flower.guards import (
 )
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_names_of
 from flwr_robustcomp.strategies.flower.private import is_private, leave_out
+from flwr_robustcomp.strategies.flower.reply_advice import refuse_updates, warn_of_updates
 from flwr_robustcomp.strategies.flower.stopping import ends_run, is_own_error
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.widening import in_common_dtypes, narrowed, widened
@@ -96,6 +97,8 @@ class StrategyAdapter:
         The name of the class that decompresses for an undefended strategy, such as `Decompressed`; None with a defence.
     differences : bool
         Whether the nodes reply with updates instead of weights.
+    assumes_weights : bool
+        Whether no setting says what the nodes reply with.
     replaced : bool
         Whether the defence's rule or server step replaces Flower's aggregation.
     decodes_replies : bool
@@ -106,6 +109,7 @@ class StrategyAdapter:
     base: ClassVar[type] = FedAvg
     zeroes_integers: ClassVar[bool] = False  # whether the mean of an integer array is 0
     has_named_arrays: ClassVar[bool] = True
+    assumes_weights = False
     decodes_replies = False
     metric_bound = MetricBound()  # the `Server` sets that of each aggregation
 
@@ -225,12 +229,12 @@ class StrategyAdapter:
     def screen(self, validated: ValidatedReplies, expected: RoundRequest, trim: int, roster: Roster, *, warn: bool) -> None:
         """Reject replies whose metrics would break the app's strategy, and clip outlying non-model arrays, in place.
 
-        Clipping assumes ``trim`` attackers. With ``warn``, log if clients seem to send updates where weights are expected.
+        Clipping assumes ``trim`` attackers. With ``warn``, raise or log if clients seem to send updates in place of weights.
         """
         leave_out(validated, self.strategy)
+        if warn and self.assumes_weights:
+            refuse_updates(validated.accepted, expected)
         if warn and not self.differences and (self.wrapper or self.has_own_code):
-            from flwr_robustcomp.strategies.flower.reply_advice import warn_of_updates  # noqa: PLC0415 - for own code
-
             warn_of_updates(validated.accepted, expected, self.wrapper)
         if trim and self.has_own_code and not self.private and expected.has_model:
             from flwr_robustcomp.strategies.hosting.attachments import clip_further_arrays  # noqa: PLC0415 - for own code

@@ -1,4 +1,4 @@
-"""The noise of Flower's wrappers and mod does not repeat, wherever the app seeds NumPy. Adaptive clipping finds its quantile."""
+"""The noise of Flower's wrappers and mod does not repeat, wherever the app seeds NumPy. Adaptive clipping converges."""
 
 import sys
 
