@@ -74,6 +74,8 @@ def upgrade_checkpoint(manifest: dict[str, Any], records: dict[str, RecordDict])
     """Convert a manifest and its ``records`` in place. Malformed ones raise ValueError or LookupError."""
     format_ = manifest["format"]
     if format_ >= 12:
+        if format_ == 12:
+            upgrade_transport(records, manifest.get("settings", {}))
         return Inherited()
     manifest["experiment"] = {}  # so the first resume takes the app's current settings
     if "strategy" in records:
