@@ -7,7 +7,7 @@ allocate memory for it.
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import choice, deflated, exact, npy, offer, plain, privacy, release, rounded, zeros
+from flwr_robustcomp.wire import choice, deflated, exact, npy, offer, plain, privacy, release, rounded, unchanged, zeros
 from flwr_robustcomp.wire.npy import (
     LazyArray,
     float_tensors,
@@ -67,6 +67,7 @@ __all__ = [
     "stype_of",
     "to_array",
     "to_arrays",
+    "unchanged",
     "unpack_trusted",
     "view_dense",
     "zeros",

@@ -44,7 +44,8 @@ class Savings:
         planes = len(update.planes)
         sizes = quantised * planes / 8 + exact * layout.dtype.itemsize
 
-        groups = {_EXACT: {slot.name: float(math.prod(slot.sides) * slot.dtype.itemsize) for slot in layout.uncompressed}}
+        buffers = [slot for slot in layout.uncompressed if slot.name in statistics.sent_buffers]
+        groups = {_EXACT: {slot.name: float(math.prod(slot.sides) * slot.dtype.itemsize) for slot in buffers}}
         for array in np.flatnonzero(sizes).tolist():
             name = layout.compressed[array].name
             folds = statistics.arrays[name].trace.folds if name in statistics.arrays else 1

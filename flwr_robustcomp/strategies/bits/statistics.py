@@ -79,6 +79,7 @@ class UpdateStatistics:
     arrays: Mapping[str, ArrayStatistics] = field(default_factory=dict)
     mean_norm: float = 0.0  # that the mean of typical updates has, with the noise of folding
     typical: Coded | None = None  # the update with the median number of bytes
+    sent_buffers: frozenset[str] = frozenset()  # the uncompressed arrays that some node has changed
 
     @classmethod
     @np.errstate(all="ignore")  # an update that overflows counts as the longest
@@ -108,7 +109,10 @@ class UpdateStatistics:
 
         arrays, mean_norm = _measure_arrays(compressor, [*payloads.values()], array_norms, layout, folding, last)
         by_size = sorted(payloads.values(), key=lambda payload: len(payload.body))
-        return replace(statistics, arrays=arrays, mean_norm=mean_norm, typical=compressor.coded(by_size[len(by_size) // 2]))
+        typical = compressor.coded(by_size[len(by_size) // 2])
+        buffers = (item for update in validated.accepted for item in update.buffers.items())
+        sent_buffers = frozenset(name for name, array in buffers if array is not request.model.get(name))
+        return replace(statistics, arrays=arrays, mean_norm=mean_norm, typical=typical, sent_buffers=sent_buffers)
 
 
 def split_failed(norms: Mapping[int, float]) -> tuple[dict[int, float], tuple[int, ...]]:

@@ -150,12 +150,18 @@ def new_buffers(
     for name, senders in Counter(name for update in updates for name in update.exact).items():
         if 2 * senders > len(updates):
             columns[name] = [update.exact.get(name, model[name]) for update in updates]
+    return {name: _aggregated(values, model.get(name), weights, trim) for name, values in columns.items()}
+
+
+def _aggregated(values: list[Tensor], before: Tensor | None, weights: Sequence[float] | None, trim: int) -> Tensor:
+    if before is not None and all(value is before for value in values):  # a frozen array may be too large to stack
+        return before.clone()
     if weights is not None and not trim:
-        return {name: weighted_mean(values, weights) for name, values in columns.items()}
-    medians = {name: _median(values, model.get(name)) for name, values in columns.items()}
-    if weights is None or 2 * trim >= len(updates):
-        return medians
-    return {name: _clamped_mean(values, weights, medians[name], trim) for name, values in columns.items()}
+        return weighted_mean(values, weights)
+    median = _median(values, before)
+    if weights is None or 2 * trim >= len(values):
+        return median
+    return _clamped_mean(values, weights, median, trim)
 
 
 def sizes_of(updates: Sequence[Update], counted: Mapping[int, float]) -> dict[int, int]:

@@ -189,8 +189,9 @@ def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
     for span, stype, tensor in zip(spans, stypes, tensors, strict=False):
         record[span.name or wire.MODEL_ARRAY] = Array(dtype_name(span.dtype), span.shape, stype, tensor)
     dense = [*(slot.name for slot in buffers), *map(wire.exact.array_name, range(extra)), *masks]
-    for name, tensor in zip(dense, tensors[len(spans) :], strict=True):
-        record[name] = Array("", (), "numpy.ndarray", tensor)  # the npy header has shape and dtype
+    for name, stype, tensor in zip(dense, stypes[len(spans) :], tensors[len(spans) :], strict=True):
+        read_as = stype if stype == wire.unchanged.STYPE else wire.npy.NUMPY
+        record[name] = Array("", (), read_as, tensor)  # the npy header has shape and dtype
     return record
 
 

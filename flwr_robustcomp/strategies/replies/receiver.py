@@ -166,6 +166,7 @@ class UpdateReceiver:
         formats = [wire.stype_of(compressor.folded(1))]
         if compressor.folds > 1:
             formats.append(wire.stype_of(compressor))
+        formats.append(wire.unchanged.STYPE)
         offers = {
             wire.exact.PADDING_FORMAT: self._offers_padding,
             wire.exact.FURTHER_FORMAT: self._offers_further_arrays,

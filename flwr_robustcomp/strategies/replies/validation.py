@@ -401,6 +401,8 @@ def _read_exact(array: Array, name: str, expected: RoundRequest) -> Tensor:
 
 
 def _read_buffer(name: str, array: Array, shape: tuple[int, ...], dtype: str, before: Tensor | None) -> Tensor:
+    if before is not None and wire.unchanged.is_marker(array):
+        return before
     if wire.is_packed(array):
         raise WireError(f"it must travel as it is, got {array.stype[:64]!r}: uncompressed must be equal on both sides")
     values = wire.npy.read(array, shape, dtype).view.copy()
