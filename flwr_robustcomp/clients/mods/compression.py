@@ -323,9 +323,10 @@ class CompressionMod(TrainingMod):
 
     def _write(self, trained: Trained, sent: dict[str, Array]) -> None:
         exchange = trained.exchange
-        arrays = record_of((sent | trained.buffers).items())
+        arrays = record_of((sent | _without_unchanged(trained.buffers, exchange)).items())
+        exact = _without_unchanged(trained.exact, exchange)
         exchange.write(arrays)
-        wire.exact.write(exchange.answer.content, arrays, exchange.layout, trained.exact, trained.tied)
+        wire.exact.write(exchange.answer.content, arrays, exchange.layout, exact, trained.tied)
         wire.exact.write_padding(exchange.answer.content, exchange.layout, trained.padding)
         wire.zeros.write(exchange.answer.content, arrays, exchange.layout, trained.zeros)
 
@@ -400,6 +401,13 @@ def _deflate_further_records(exchange: Exchange) -> None:
         for key, record in records_in(content, ArrayRecord).items():
             if key != exchange.key:
                 content[key] = record_of((name, wire.deflated.write(array)) for name, array in record.items())
+
+
+def _without_unchanged(arrays: dict[str, Array], exchange: Exchange) -> dict[str, Array]:
+    """Return uncompressed arrays with a marker in the place of each that training has not changed, if the server reads that."""
+    if not offer.reads(exchange.message.content, wire.unchanged.STYPE):
+        return arrays
+    return {name: wire.unchanged.marked(array, exchange.values.stored[name]) for name, array in arrays.items()}
 
 
 def _moves_zeros(compressor: Compressor) -> bool:
