@@ -21,9 +21,18 @@ from flwr_robustcomp.strategies.streaming.outages import RESTART_TIME, Outages
 from flwr_robustcomp.strategies.streaming.stream import Stream
 from flwr_robustcomp.wire.bundle import has_bundles, unbundled
 from flwr_robustcomp.wire.flower import LOG, Metadata, envelope
-from flwr_robustcomp.wire.flower.announced import Announced, DownloadLimit, announced, attributed, make_id_secret, offline_reply
+from flwr_robustcomp.wire.flower.announced import (
+    Announced,
+    DownloadLimit,
+    announced,
+    attributed,
+    make_id_secret,
+    offline_reply,
+    withdraw,
+)
 from flwr_robustcomp.wire.flower.callers import flowers_loop
 from flwr_robustcomp.wire.flower.grids import grids_in, is_local, is_simulated, online_since
+from flwr_robustcomp.wire.flower.stopping import ending_if_stopped
 
 __all__ = ["TICKET", "Downloads", "GridStream", "Link", "Overdue", "ensure_id", "kind_of"]
 
@@ -223,12 +232,13 @@ class Downloads:
                 yield [came]
 
     def give_up(self, request: Metadata) -> bool:
-        """Stop waiting for a reply's upload; return False if it is uploaded and its download goes on."""
+        """Withdraw a request, and stop waiting for its reply's upload; return False if that is complete."""
         slow = self._slow.get(request.dst_node_id)
         if slow is not None and slow.request is request:
             if not slow.wait(0.0):
                 return False
             self._slow.pop(request.dst_node_id).drop()
+        withdraw(self._grid, request)
         return True
 
     def _pull_unguarded(self, requests: Mapping[str, Metadata]) -> Iterator[list[Message]]:
@@ -247,7 +257,7 @@ class Downloads:
                 offline.pop(reply.metadata.reply_to_message_id, None)
             yield replies
         if offline:
-            yield list(map(offline_reply, offline.values()))
+            yield list(map(offline_reply, filter(self.give_up, offline.values())))
 
     def _wait(self, reply: Announced) -> Message | None:
         """Wait briefly for a reply to download, and return it. If it is unfinished, return None and let it continue."""
@@ -424,7 +434,8 @@ class GridStream(Stream):
         if messages and not is_local(self._grid):
             for message in messages:
                 make_id_secret(message)
-        ids = list(self._grid.push_messages(self._bundle(messages))) if messages else []
+        with ending_if_stopped():
+            ids = list(self._grid.push_messages(self._bundle(messages))) if messages else []
         if len(ids) != len(messages):  # some were left out, and the others have their ids
             by_id = {message.metadata.message_id: message for message in messages}
             messages = [by_id[key] for key in ids]
@@ -446,7 +457,8 @@ class GridStream(Stream):
             while self._awaits_replies():
                 looked, waiting, pushed = self._clock(), len(self._waiting), self._pushed
                 over = looked >= self._end  # checked before the poll, so that it finds all timely replies
-                yield from self._look()
+                with ending_if_stopped():
+                    yield from self._look()
                 self._set_limits()
                 in_vain = self._clock() - looked if len(self._waiting) == waiting else 0.0
                 if over or self._end == -math.inf or not self._awaits_replies():

@@ -11,7 +11,9 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp.strategies.report import UNAVAILABLE
 from flwr_robustcomp.wire.flower import REPLY_UNAVAILABLE, Metadata
+from flwr_robustcomp.wire.flower.announced import is_queued
 from flwr_robustcomp.wire.flower.grids import online_since
+from flwr_robustcomp.wire.flower.stopping import ending_if_stopped
 
 __all__ = ["RESTART_TIME", "Outages"]
 
@@ -30,6 +32,7 @@ class Outages:
 
     A node that restarts loses its message. The SuperLink reports that only if it is polled while the node is offline, and not
     at all once the upload has begun. So a message also counts as lost if its node has left or reconnected since it was sent.
+    One that still waited on the SuperLink at the last look is not lost by a reconnection, because the node then takes it.
 
     ``needed`` is the fewest answers with which the round counts. ``on_resend`` gets each message that is sent again.
 
@@ -43,6 +46,8 @@ class Outages:
         self._grid, self._clock, self._needed, self._on_resend = grid, clock, needed, on_resend
         self.away: dict[int, Message] = {}
         self._sent: dict[str, tuple[Message, float | None]] = {}  # each with the time at which its node had connected
+        self._unseen: set[str] = set()  # the messages that were sent since the last look
+        self._queued: set[str] = set()  # those that no node had taken at that look
         self._losses: Counter[int] = Counter()
         self._online: dict[int, float] = {}
         self._looked_at = self._lost_at = -math.inf
@@ -51,10 +56,15 @@ class Outages:
     def _look(self) -> bool:
         """Note the nodes that are online; return whether the SuperLink has answered."""
         self._looked_at = self._clock()
+        queued = {key for key in self._queued | self._unseen if is_queued(self._grid, self._sent[key][0].metadata)}
         try:
-            self._online = online_since(self._grid) or dict.fromkeys(self._grid.get_node_ids(), 0.0)
+            with ending_if_stopped():
+                self._online = online_since(self._grid) or dict.fromkeys(self._grid.get_node_ids(), 0.0)
         except Exception:  # noqa: BLE001 (a SuperLink that is ending can fail in any way)
             return False
+        self._note_connections({key: self._sent[key][0] for key in self._queued | queued})
+        self._queued = queued
+        self._unseen = set()
         return True
 
     def refresh(self) -> bool:
@@ -63,6 +73,10 @@ class Outages:
 
     def follow(self, messages: Mapping[str, Message]) -> None:
         """Keep messages that have just been sent, by their ids."""
+        self._unseen.update(messages)
+        self._note_connections(messages)
+
+    def _note_connections(self, messages: Mapping[str, Message]) -> None:
         self._sent |= {key: (message, self._online.get(message.metadata.dst_node_id)) for key, message in messages.items()}
 
     def interrupted(self, waiting: Mapping[str, Metadata]) -> list[Metadata]:

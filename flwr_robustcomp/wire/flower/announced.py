@@ -35,9 +35,11 @@ from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import in_words
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.wire.flower import LOG, REPLY_UNAVAILABLE, SERVER_NODE_ID, error_reply, reply_to, warn_renamed
-from flwr_robustcomp.wire.flower.grids import is_flowers, is_local
+from flwr_robustcomp.wire.flower.callers import flowers_loop
+from flwr_robustcomp.wire.flower.grids import grids_in, is_flowers, is_local
+from flwr_robustcomp.wire.flower.stopping import ending_if_stopped
 
-__all__ = ["Announced", "DownloadLimit", "announced", "attributed", "make_id_secret", "offline_reply"]
+__all__ = ["Announced", "DownloadLimit", "announced", "attributed", "is_queued", "make_id_secret", "offline_reply", "withdraw"]
 
 _CLIENTS = ("_client", "_grpc_stub")
 """The Grid attribute that holds the SuperLink client: its name from Flower 1.33 on, and its earlier name."""
@@ -83,7 +85,7 @@ class Announced:
         self._pause = pause
         self.request = request
         self._client = client
-        self._address = {"node": grid.node, "run_id": grid.run.run_id}
+        self._address = _address(grid)
         self._object_id = object_id
         self._most = self._left = most
         self._counting = threading.Lock()  # Flower pulls several objects at once
@@ -106,15 +108,13 @@ class Announced:
 
     def _download(self) -> None:
         try:
-            from flwr.supercore.inflatable.inflatable_protobuf_utils import make_confirm_message_received_fn_protobuf
             from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents
 
             try:
                 contents = self._contents()
             finally:  # confirm a refused reply too, or the SuperLink would keep it
                 with contextlib.suppress(Exception):
-                    confirm = make_confirm_message_received_fn_protobuf(self._client.ConfirmMessageReceived, **self._address)
-                    confirm(self._object_id)
+                    _confirm(self._client, self._address, self._object_id)
             reply: Any = inflate_object_from_contents(self._object_id, contents)
             self._reply = _reply(reply.error if reply.has_error() else reply.content, self.request)
         except Exception as error:  # noqa: BLE001 - whatever a node sends, it costs its own reply only
@@ -197,6 +197,38 @@ def offline_reply(request: Metadata) -> Message:
     return _reply(Error(_OFFLINE, "Error: Node Unavailable"), request)
 
 
+def is_queued(grid: Grid, request: Metadata) -> bool:
+    """Whether the SuperLink still has a request to deliver. From Flower 1.43 on, it keeps one until its node confirms it."""
+    if flowers_loop() is None:
+        return False
+    inner = grids_in(grid)[-1]
+    with contextlib.suppress(Exception):  # in doubt the request may be lost, and is sent again
+        from flwr.proto.message_pb2 import PullObjectRequest
+
+        asked = PullObjectRequest(object_id=request.message_id, **_address(inner))
+        return bool(_client(inner).PullObject(asked).object_found)
+    return False
+
+
+def withdraw(grid: Grid, request: Metadata) -> None:
+    """Take a request out of the SuperLink's queue, or a node that returns would train for a reply that nobody awaits."""
+    if is_queued(grid, request):
+        with contextlib.suppress(Exception):  # that costs the node's time, and changes no result
+            inner = grids_in(grid)[-1]
+            _confirm(_client(inner), _address(inner), request.message_id)
+
+
+def _address(grid: Any) -> dict[str, Any]:
+    return {"node": grid.node, "run_id": grid.run.run_id}
+
+
+def _confirm(client: Any, address: dict[str, Any], message_id: str) -> None:
+    """Let the SuperLink delete a message."""
+    from flwr.supercore.inflatable.inflatable_protobuf_utils import make_confirm_message_received_fn_protobuf
+
+    make_confirm_message_received_fn_protobuf(client.ConfirmMessageReceived, **address)(message_id)
+
+
 def _lost(error: Exception, request: Metadata) -> Message:
     return _reply(Error(REPLY_UNAVAILABLE, f"the reply cannot be downloaded: {in_words(error)}"), request)
 
@@ -250,17 +282,20 @@ class _Inbox:
         for message_id, request in requests.items():
             of_node[request.dst_node_id][message_id] = request
         online, pause = set(of_node), max(_PAUSE, len(of_node) / _RATE)
-        with contextlib.suppress(Exception):  # asked first, so that a node's last reply is found
+        with contextlib.suppress(Exception), ending_if_stopped():  # asked first, so that a node's last reply is found
             online = set(grid.get_node_ids())
         for node, asked in of_node.items():
             try:
-                listed = _announcements(grid, _client(grid), [*asked]) if self._guarded else grid.pull_messages([*asked])
+                with ending_if_stopped():
+                    listed = _announcements(grid, _client(grid), [*asked]) if self._guarded else grid.pull_messages([*asked])
                 replies = [reply for reply in listed if self._admit(reply.metadata, asked)]
             except Exception as error:  # noqa: BLE001 - whatever a node sends, it costs its own replies only
                 yield from [_lost(error, request) for request in asked.values()]
                 continue
             if not replies and node not in online:  # until 1.42 the SuperLink answers for such a node
-                yield from map(offline_reply, asked.values())
+                for request in asked.values():
+                    withdraw(grid, request)
+                    yield offline_reply(request)
             for reply in replies:
                 request = asked[reply.metadata.reply_to_message_id]
                 if self._guarded:

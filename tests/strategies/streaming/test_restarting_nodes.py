@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import copy
 import math
+import signal
+import sys
 from datetime import UTC, datetime
 from types import SimpleNamespace
 
@@ -17,6 +19,7 @@ from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.strategies.nodes import sampling
 from flwr_robustcomp.strategies.streaming.outages import RESTART_TIME
 from flwr_robustcomp.wire.flower import addressed, assume_identity, envelope, private_copy
+from flwr_robustcomp.wire.flower.callers import flowers_loop
 from tests.strategies.streaming.timed_federation import SHAPE
 from tests.support.effort import effort
 from tests.wire.flower.superlink import Superlink
@@ -47,6 +50,7 @@ class Federation:
         self.clock, self.outages, self.link = clock, outages, Superlink()
         self.config = {f"robustcomp.{key}": value for key, value in options.items()}
         self.jobs, self.contexts, self.asked, self.pretends = [], {}, [], None
+        self.trained = []
         grid = self.link.grid()
         vars(grid).update(push_messages=self._push, get_nodes=self._nodes)
         vars(grid)["get_node_ids"] = lambda: [node.node_id for node in self._nodes()]
@@ -72,9 +76,17 @@ class Federation:
             message.metadata.created_at = self.clock.now
             self.asked.append(request.metadata.dst_node_id)
             self.jobs.append(SimpleNamespace(request=request, at=self.clock.now))
+            if flowers_loop() and not self._lives(request.metadata.dst_node_id, self.clock.now, self.clock.now):
+                self.link.queued.add(message.metadata.message_id)
+                self.jobs[-1].at = math.inf
         return [message.metadata.message_id for message in messages]
 
     def _work(self):
+        for job in self.jobs:
+            key, node = job.request.metadata.message_id, job.request.metadata.dst_node_id
+            if key in self.link.queued and self._lives(node, self.clock.now, self.clock.now):
+                self.link.queued.remove(key)
+                job.at = self._since(node)
         for job in [job for job in self.jobs if job.at + WORK <= self.clock.now]:
             self.jobs.remove(job)
             node = job.request.metadata.dst_node_id
@@ -83,6 +95,7 @@ class Federation:
             elif self._lives(node, job.at, job.at + WORK):
                 context = self.contexts.setdefault((node, self._since(node)), Context(1, node, {}, RecordDict(), self.config))
                 reply = client(job.request, context)
+                self.trained += [node] if job.request.metadata.message_type == "train" else []
                 self.link.announce(reply)
                 if not self._lives(node, job.at, job.at + WORK + UPLOAD):
                     self.link.missing.add(reply.metadata.message_id)
@@ -159,3 +172,41 @@ def test_a_node_that_pretends_outages_is_rejected_after_a_few_messages(clock):
     federation.pretends = 11
     report, _ = federation.round()
     assert [rejection.node_id for rejection in report.rejected] == [11] and federation.asked.count(11) <= 6
+
+
+@pytest.mark.parametrize(("noticed", "back"), [(8, 12), (8, 100), (30, 30.01), (30, 33), (60, 200)])
+def test_a_node_that_was_down_when_it_was_asked_trains_once(clock, noticed, back):
+    federation = Federation(clock, [(11, 0, noticed, back)], {"policy.quorum": 3})
+    report, _ = federation.round()
+    assert not report.skipped and not report.late and sorted(federation.trained) == list(NODES)
+
+
+def test_a_node_that_returns_after_its_round_does_not_train_for_it(clock):
+    federation = Federation(clock, [(11, 0, 8, 100)], {})
+    federation.round()
+    clock.sleep(200)
+    federation.round()
+    assert federation.trained.count(11) == 1
+
+
+@pytest.mark.parametrize("own_loop", [False, True])
+@pytest.mark.parametrize("stopped_at", [WORK, 3 * WORK])
+def test_a_stopped_run_is_interrupted_at_once_and_aggregates_nothing(clock, own_loop, stopped_at):
+    errors = pytest.importorskip("flwr.supercore.error")
+    if not hasattr(errors.ApiErrorCode, "RUNTIME_AUTHENTICATION_FAILED"):
+        pytest.skip("this Flower interrupts the run itself")
+    federation = Federation(clock, [(11, 0, 60, 100)], {})
+
+    def work(work=federation._work):
+        if clock.now > stopped_at:
+            raise errors.FlowerError(errors.ApiErrorCode.RUNTIME_AUTHENTICATION_FAILED, "Authentication failed.")
+        work()
+
+    federation._work = work
+    handler = signal.signal(signal.SIGINT, lambda *_: sys.exit())
+    try:
+        with pytest.raises(SystemExit):
+            federation.round(own_loop=own_loop)
+    finally:
+        signal.signal(signal.SIGINT, handler)
+    assert clock.now < stopped_at + 5 and not federation.strategy.reports

@@ -29,6 +29,8 @@ class Superlink:
         While it is not set, no object is handed out, nor said to be missing.
     offline : set of int
         Nodes that it does not list. As in Flower 1.43, it makes no error replies for them.
+    queued : set of str
+        Ids of the requests that no node has confirmed.
     confirmed : list of str
         Ids of the replies that it may delete.
     sent : int
@@ -42,6 +44,7 @@ class Superlink:
         self.open.set()
         self.sent = 0
         self.offline: set[int] = set()
+        self.queued: set[str] = set()
         self.confirmed: list[str] = []
         self._replies: dict[str, list[tuple[Message, ObjectTree, int]]] = {}
         self._objects: dict[str, bytes] = {}
@@ -102,6 +105,8 @@ class Superlink:
 
     def PullObject(self, request: Any) -> PullObjectResponse:
         """Return an object, or say that it is not there yet."""
+        if request.object_id not in self._objects and request.object_id not in self.missing:
+            return PullObjectResponse(object_found=request.object_id in self.queued)
         self.open.wait()
         there = request.object_id not in self.missing
         content = self._objects[request.object_id] if there else b""
@@ -109,7 +114,8 @@ class Superlink:
         return PullObjectResponse(object_found=True, object_available=there, object_content=content)
 
     def ConfirmMessageReceived(self, request: Any) -> None:
-        """Note the reply."""
+        """Note the message, and deliver it no more."""
+        self.queued.discard(request.message_object_id)
         self.confirmed.append(request.message_object_id)
 
 
