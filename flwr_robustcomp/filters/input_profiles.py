@@ -13,7 +13,7 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["ROWS", "Profiles", "has_inputs_first", "input_profiles", "novelty", "watched_arrays"]
+__all__ = ["ROWS", "Profiles", "bias_offset", "has_inputs_first", "input_profiles", "novelty", "watched_arrays"]
 
 Profiles = npt.NDArray[np.float32]
 
@@ -44,37 +44,49 @@ The first allows for a hidden unit or two that fire at only one honest node, and
 _SHORTEST_SIDE = 8
 """Fewer rows show the gradient rather than the space of the inputs. Fewer columns are spanned by any update."""
 
-_MOST_READ = ROWS << 16
-"""The most entries of an update that are read. That allows 65,536 columns."""
+_MOST_COLUMNS = 1 << 16
+"""The most inputs that are watched, in all arrays together."""
 
 _AT_ONCE = 1 << 18
 """So many entries of the profiles are compared at a time, because those of thousands of nodes outweigh many models."""
 
 
 def has_inputs_first(shapes: Sequence[Sequence[int]]) -> bool:
-    """Whether a model's layers have their outputs last, as in Keras, judging by which axes of neighbouring layers fit."""
+    """Whether a model's layers have their outputs last, as in Keras and Flax, judging by which axes fit biases and layers."""
     layers = [shape for shape in shapes if len(shape) > 1]
     as_in_keras = sum(layer[-1] == following[-2] for layer, following in pairwise(layers))
     as_in_torch = sum(layer[0] == following[1] for layer, following in pairwise(layers))
+    as_in_keras += max(_biases(shapes, -1, offset) for offset in (1, -1))
+    as_in_torch += max(_biases(shapes, 0, offset) for offset in (1, -1))
     return as_in_keras > as_in_torch
 
 
+def bias_offset(shapes: Sequence[Sequence[int]]) -> int:
+    """Return 1 if a model's biases follow their weights, and -1 if they come first, as among the sorted leaves of JAX."""
+    axis = -1 if has_inputs_first(shapes) else 0
+    return max((1, -1), key=lambda offset: _biases(shapes, axis, offset))
+
+
+def _biases(shapes: Sequence[Sequence[int]], axis: int, offset: int) -> int:
+    """Count the layers whose neighbour at ``offset`` is a vector as long as their ``axis``."""
+    return sum(len(layer) > 1 and tuple(vector) == (layer[axis],) for layer, vector in pairwise(shapes[::offset]))
+
+
 def watched_arrays(shapes: Sequence[Sequence[int]], frozen: Collection[int] = ()) -> dict[int, int]:
-    """Return, by index, the number of inputs of each matrix or kernel to watch, as far as `_MOST_READ` allows.
+    """Return, by index, the number of inputs of each matrix or kernel to watch, as far as `_MOST_COLUMNS` allows.
 
     The last one is watched only if no other is, because its inputs encode the labels.
     """
     inputs_first = has_inputs_first(shapes)
     layers = {array: shape for array, shape in enumerate(shapes) if len(shape) > 1 and array not in frozen}
     watched = {}
-    room = _MOST_READ
+    room = _MOST_COLUMNS
     for array, shape in layers.items():
         outputs = shape[-1] if inputs_first else shape[0]
         inputs = math.prod(shape) // outputs
-        read = inputs * (max(outputs, ROWS) if inputs_first else ROWS)  # such a layer's rows are spread over all its blocks
-        if min(inputs, outputs) >= _SHORTEST_SIDE and read <= room:
+        if min(inputs, outputs) >= _SHORTEST_SIDE and inputs <= room:
             watched[array] = inputs
-            room -= read
+            room -= inputs
     if len(watched) > 1:
         watched.pop(max(layers), None)
     return watched

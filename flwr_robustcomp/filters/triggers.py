@@ -19,18 +19,27 @@ __all__ = [
     "Basis",
     "Suspicion",
     "Teaching",
-    "has_neighbours",
     "leading_inputs",
+    "reads_images",
     "suspicion",
     "taught_alone",
     "unlearnt",
+    "users_of",
 ]
 
 RANK = 24
 """The nodes are compared in so many directions of the inputs."""
 
-_NEIGHBOURS_ALIKE = 0.4
-"""The least correlation of neighbouring inputs in an image or a signal. Pixels reach 0.6 to 0.9."""
+_SHORTEST_SIDE = 8
+"""An image has at least so many rows and columns."""
+
+_NEIGHBOURS_ALIKE = 0.12
+"""In an image, the cosine of neighbouring lines exceeds that of distant inputs by this much. Digits of 8 x 8 pixels reach
+about 0.2, Fashion-MNIST 0.6, and unrelated columns of a table 0."""
+
+_BREAK_SHARE = 0.1
+_MOST_BREAKS = 2.5
+"""This share of an image's lines may be unlike the next, and at most so many: three channels have two borders."""
 
 _RIDGE = 1e-5
 """Every direction counts as having at least this share of the other nodes' use."""
@@ -101,13 +110,47 @@ def leading_inputs(change: npt.NDArray[np.floating]) -> Basis:
     return Basis(outputs.T @ scaled / lengths[:, None], (outputs * np.sqrt(squares.clip(min=0) / squares[0])).T)
 
 
-def has_neighbours(basis: Basis) -> bool:
-    """Whether the layer treats neighbouring inputs alike, as it does those of an image or a signal.
+def reads_images(basis: Basis) -> bool:
+    """Whether the layer's inputs form a grid, in which it treats neighbouring rows alike, and neighbouring columns too.
 
-    In a table, a few features that only one site records look exactly like a trigger.
+    In a table, a few features that only one site records look exactly like a trigger. Related columns may stand side by side
+    there, or recur at a fixed distance, but the likeness breaks off between one group of them and the next. A signal is not
+    told from a table of repeated measurements.
     """
-    rows = basis.responses.T @ (basis.directions - basis.directions.mean(axis=1, keepdims=True))
-    return bool(np.vdot(rows[:, 1:], rows[:, :-1]) > _NEIGHBOURS_ALIKE * np.vdot(rows, rows))
+    centred = basis.directions - basis.directions.mean(axis=1, keepdims=True)
+    strengths = np.linalg.norm(basis.responses, axis=1)
+    # The root keeps the strongest direction from deciding alone: in that one, any two features with like effects are alike.
+    patterns = np.sqrt(strengths)[:, None] * centred
+    energies = strengths**2 @ centred**2  # (inputs,)
+    inputs = len(energies)
+    widths = [width for width in range(_SHORTEST_SIDE, inputs // _SHORTEST_SIDE + 1) if inputs % width == 0]
+    widths.sort(key=lambda width: abs(width * width - inputs))  # the likeliest first
+    return any(_is_grid(patterns, energies, width) for width in widths)
+
+
+def _is_grid(patterns: Matrix, energies: Matrix, width: int) -> bool:
+    """Whether the ``patterns``, shape (RANK, inputs), are smooth along both axes if their rows have this ``width``."""
+    height = len(energies) // width
+    # Either distance down may lead to the same pixel of another channel.
+    down = min(_autocorrelation(patterns, width * rows) for rows in (height // 2, 3 * height // 8))
+    least = max(down, _autocorrelation(patterns, width // 2), 0) + _NEIGHBOURS_ALIKE
+    grids = patterns.reshape(RANK, -1, width)
+    by_place = energies.reshape(-1, width)
+    return _is_smooth(grids, by_place.sum(axis=1), least) and _is_smooth(grids.swapaxes(1, 2), by_place.sum(axis=0), least)
+
+
+def _autocorrelation(patterns: Matrix, lag: int) -> float:
+    later, earlier = patterns[:, lag:], patterns[:, :-lag]
+    return float(_unit(later.ravel()) @ _unit(earlier.ravel()))
+
+
+def _is_smooth(grids: Matrix, energies: Matrix, least: float) -> bool:
+    """Whether nearly all neighbouring rows of the ``grids`` have the ``least`` cosine. Rows count by their ``energies``."""
+    products = np.einsum("krc,krc->r", grids[:, 1:], grids[:, :-1])
+    norms = np.sqrt(np.einsum("krc,krc->r", grids, grids))
+    is_break = products <= least * norms[1:] * norms[:-1]
+    weights = np.sqrt(energies[1:] * energies[:-1])
+    return bool(weights[is_break].sum() < min(_BREAK_SHARE * weights.sum(), _MOST_BREAKS * weights.mean()))
 
 
 def suspicion(nodes: Teaching, basis: Basis, readout: Matrix, trim: int) -> Suspicion:
@@ -171,6 +214,13 @@ def taught_alone(taught: Matrix, group: npt.NDArray[np.bool_], basis: Basis) -> 
     directions = _unit(vectors)
     is_private = np.einsum("kr,rs,ks->k", directions, others, directions) < _MOST_SHARED
     return np.asarray(directions[is_private & (values > _ALONE)] @ basis.directions)
+
+
+def users_of(triggers: Matrix, taught: Matrix, basis: Basis) -> npt.NDArray[np.bool_]:
+    """Return which of m nodes use each of k ``triggers``, shape (k, m)."""
+    directions = triggers @ basis.directions.T
+    shares = ((directions @ _uses(taught)) * directions).sum(axis=2)  # (m, k)
+    return np.asarray(shares.T > _MOST_SHARED)
 
 
 def unlearnt(change: npt.NDArray[np.floating], triggers: Matrix) -> npt.NDArray[np.floating]:

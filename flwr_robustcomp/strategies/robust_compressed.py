@@ -320,9 +320,7 @@ class RobustCompressed(CompressedStrategy):
         """
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.nodes.set_roster(self.roster, grid)
-        self._connected = []
-        if self.roster.sites or self._server.plan.uncapped_sizes:
-            self._connected = list(grid.get_node_ids())
+        self._connected = list(grid.get_node_ids())
         defence = self._defence
         if defence.root_stage and self.root and self.root.has_filter_options:
             unused = f'{defence.root_stage} ignores the loss and the share of the root: filters = "fl-trust" uses them'

@@ -31,7 +31,7 @@ class RoundPlan:
     root_sets_weights: bool = False  # whether a stage weights the nodes by clean examples; a filter that reads them does not
     step_size: float = 1.0  # the factor on the updates, where no defence runs
     learning_rate: float = 1.0  # the factor on the mean update that the defence has already put into its step
-    connected: Sequence[int] = ()  # all connected nodes, if a roster or uncapped sizes make their weights matter
+    connected: Sequence[int] = ()  # all connected nodes, also those outside the sample
 
     # From the strategy, for the advice in the log
     uncapped_sizes: bool = False  # whether the cap on reported sizes is lifted

@@ -5,7 +5,7 @@ import tracemalloc
 import numpy as np
 import pytest
 
-from flwr_robustcomp.filters.input_profiles import input_profiles, novelty, watched_arrays
+from flwr_robustcomp.filters.input_profiles import bias_offset, has_inputs_first, input_profiles, novelty, watched_arrays
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -75,7 +75,7 @@ def test_nobody_stands_out_in_rows_that_most_leave_unchanged():
     [
         ([(16, 3, 3, 3), (16,), (32, 400), (10, 32), (10,)], {0: 27, 2: 400}),
         ([(3, 3, 3, 16), (16,), (400, 32), (32, 10), (10,)], {0: 27, 2: 400}),
-        ([(9000, 300), (300, 20), (20, 10)], {1: 300}),
+        ([(9000, 300), (300, 20), (20, 10)], {0: 9000, 1: 300}),
         ([(900, 16), (16, 16), (64, 16), (16, 64), (16, 16), (900, 16)], {0: 16, 1: 16, 2: 16, 3: 64, 4: 16}),
         ([(10, 784), (10,)], {0: 784}),
         ([(32, 20), (16, 32), (1, 16)], {0: 20, 1: 32}),
@@ -85,6 +85,25 @@ def test_nobody_stands_out_in_rows_that_most_leave_unchanged():
 )
 def test_which_arrays_are_watched(shapes, watched):
     assert watched_arrays(shapes) == watched
+
+
+MODELS = {
+    "MLP": [(64, 784), (64, 64), (10, 64)],
+    "autoencoder": [(86, 115), (115, 86)],
+    "one layer": [(10, 784)],
+    "CNN with one dense layer": [(8, 1, 3, 3), (16, 8, 3, 3), (16, 16, 3, 3), (32, 16, 3, 3), (10, 512)],
+    "CNN with a large dense layer": [(32, 1, 5, 5), (64, 32, 5, 5), (2048, 3136), (62, 2048)],
+}
+
+
+@pytest.mark.parametrize("offset", [1, -1], ids=["Keras", "JAX"])
+@pytest.mark.parametrize("layers", MODELS.values(), ids=list(MODELS))
+def test_every_framework_has_the_same_inputs_watched(layers, offset):
+    in_torch = [shape for layer in layers for shape in (layer, layer[:1])]
+    transposed = [shape for layer in layers for shape in ((*layer[2:], layer[1], layer[0]), layer[:1])[::offset]]
+    assert (has_inputs_first(in_torch), bias_offset(in_torch)) == (False, 1)
+    assert (has_inputs_first(transposed), bias_offset(transposed)) == (True, offset)
+    assert [*watched_arrays(transposed).values()] == [*watched_arrays(in_torch).values()]
 
 
 def test_thousands_of_profiles_are_compared_in_less_than_their_own_memory_and_as_if_at_once(monkeypatch):

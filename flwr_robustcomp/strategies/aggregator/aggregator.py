@@ -361,7 +361,7 @@ class Aggregator:
         reader = UpdateReader(start, whole=whole, detects_statistics=whole and form.kind != "flat vector")
         round_ = self._round(reader, inputs, [ids[node] for node in senders])
         states = self._states if last_model is None else self._model_states
-        plan = RoundPlan(round_.number, sampled=len(given) < len(ids))
+        plan = RoundPlan(round_.number, sampled=len(given) < len(ids), connected=[*ids.values()])
         outcome, states, correct = self._aggregate(round_, plan, states)
         step = as_dense(outcome.step)
         position = round_.layout.flatten(start) - step

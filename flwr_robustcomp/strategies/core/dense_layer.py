@@ -13,7 +13,7 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.input_profiles import has_inputs_first
+from flwr_robustcomp.filters.input_profiles import bias_offset, has_inputs_first
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Round
@@ -23,8 +23,8 @@ __all__ = ["DenseLayer"]
 _ROWS = 64
 """So many consecutive outputs are read."""
 
-_MOST_DECODED = 1 << 21
-"""The most entries of an update that are decoded."""
+_MOST_READ = 1 << 21
+"""The most entries of an update that are kept."""
 
 
 @dataclass(frozen=True)
@@ -49,14 +49,15 @@ class DenseLayer:
         """
         shapes = round_.layout.shapes
         inputs_first = has_inputs_first(shapes)
+        offset = bias_offset(shapes)
         for weight in [array for array, shape in enumerate(shapes) if len(shape) > 1][:-1]:
             if len(shapes[weight]) > 2:
                 continue
             outputs, inputs = shapes[weight][:: -1 if inputs_first else 1]
             count = cls.rows_read(outputs)
-            beside = [array for array in (weight + 1, weight - 1) if array >= 0 and tuple(shapes[array]) == (outputs,)]
-            decoded = inputs * (outputs if inputs_first else count)
-            if not beside or outputs < fewest or inputs < 2 * fewest or decoded > _MOST_DECODED:
+            neighbours = (weight + offset, weight - offset)
+            beside = [array for array in neighbours if array >= 0 and tuple(shapes[array]) == (outputs,)]
+            if not beside or outputs < fewest or inputs < 2 * fewest or inputs * count > _MOST_READ:
                 continue
             if 2 * np.count_nonzero(round_.array_norms()[:, weight]) > len(round_):
                 start = int(generator(seed, "dense layer").integers(outputs - count + 1))
@@ -100,7 +101,9 @@ class DenseLayer:
         rows = range(self.rows.start, self.rows.stop)
         if self.inputs_first:
             places = np.add.outer(self.outputs * np.arange(self.inputs), rows)
-            weights = updates.decoded_at({self.weight: places.ravel()}).reshape(-1, *places.shape).swapaxes(1, 2)
+            batches = updates.batches(self.inputs * self.outputs)  # the rows are spread over all blocks
+            columns = np.vstack([batch.decoded_at({self.weight: places.ravel()}) for batch in batches])
+            weights = columns.reshape(-1, *places.shape).swapaxes(1, 2)
         elif self.weight in updates.folding.arrays:
             places = np.arange(rows.start * self.inputs, rows.stop * self.inputs)
             weights = updates.decoded_at({self.weight: places}).reshape(-1, len(rows), self.inputs)

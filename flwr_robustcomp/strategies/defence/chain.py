@@ -21,6 +21,7 @@ from flwr_robustcomp.filters.rules import Mean, Rule
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.filtering import (
     FEWEST_DEFENDED,
+    Budget,
     WeightedUpdates,
     Weighting,
     check_rule_fits_nodes,
@@ -44,6 +45,7 @@ from flwr_robustcomp.strategies.defence.default import (
     with_root_stage,
 )
 from flwr_robustcomp.strategies.defence.deviation import DeviationTracker, RoundDeviation
+from flwr_robustcomp.strategies.defence.exclusions import Exclusions
 from flwr_robustcomp.strategies.defence.filter_chain import FilterChain, Histories, HonestMajority, Sketch, agreement_class
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
 from flwr_robustcomp.strategies.defence.outcome import (
@@ -258,7 +260,9 @@ class Defence:
         budget = replace(round_.budget, rounds_down=self._is_made_for_sizes)
         context = self._context(plan, max(map(budget.expected, self.trims), default=0))
         updates = WeightedUpdates.equal(reordered.nodes, reordered.norms())
-        survivors = Survivors(reordered, updates, budget, max(len(round_), round_.asked), context=context)
+        exclusions = self._exclusions(round_, budget, plan, states)
+        asked = max(len(round_), round_.asked)
+        survivors = Survivors(reordered, updates, budget, asked, context=context, exclusions=exclusions)
         tracker = DeviationTracker(survivors, None if self.sees_dense else tally, self.rule)
         states = dict(states)
         evidence = replace(evidence, symptoms=dict(evidence.symptoms))
@@ -290,6 +294,13 @@ class Defence:
         if self.trims and survivors.asked < FEWEST_DEFENDED and self.root is None:
             outcome = replace(outcome, weakened=_UNDEFENDED)
         return DefenceResult(in_node_order(outcome, round_, reordered), states, evidence, notices, deviation, correct)
+
+    def _exclusions(self, round_: Round, budget: Budget, plan: RoundPlan, states: States) -> Exclusions:
+        """Return the nodes that the stages have named in earlier rounds, as far as the largest ``trim`` allows."""
+        named = [node for stage in self.stages if stage.name in states for node in stage.named_nodes(states[stage.name])]
+        trims = [*self.trims, *(stage.trim for stage in self.stages)]
+        limit = Exclusions.of(round_, budget, trims, plan.connected)
+        return limit.with_first(node for node in named if not self.roster[node].trusted)
 
     def _check_enough_left(self, survivors: Survivors) -> None:
         any_left = len(survivors.round_) > 0 and len(survivors.combinations) > 0

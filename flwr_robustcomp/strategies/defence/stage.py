@@ -172,6 +172,10 @@ class Stage(ABC):
         """Return the excuses that the length screen accepts, given the stage's last state, or None before it has one."""
         return ()
 
+    def named_nodes(self, state: Any) -> Collection[int]:
+        """Return the nodes that the stage drops for good, given its last state. `Exclusions` limits their number."""
+        return ()
+
     def next_buffers(self, round_: Round, survivors: Survivors, outcome: Outcome) -> Mapping[str, Tensor] | None:
         """Return the model's next buffers, or None to leave them to others. It is called just before `add_to_report`."""
         return None

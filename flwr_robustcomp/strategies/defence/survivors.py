@@ -24,6 +24,7 @@ from flwr_robustcomp.strategies.core.next_model import SumByArray, as_dense
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.terms import Terms
 from flwr_robustcomp.strategies.defence.context import Reference, RunContext
+from flwr_robustcomp.strategies.defence.exclusions import Exclusions
 from flwr_robustcomp.strategies.defence.notes import Directions
 
 __all__ = ["REPORTED", "Cause", "Clipped", "Filtered", "Survivors"]
@@ -109,6 +110,7 @@ class Survivors:
     asked: int  # nodes that were asked, and did not abstain
     _: KW_ONLY
     context: RunContext = field(default_factory=RunContext)
+    exclusions: Exclusions = field(default_factory=Exclusions)  # from earlier rounds
     # What the stages have seen
     filtered: Filtered = Filtered()
     directions: Directions | None = None  # None until they are measured, and if too few nodes move to outvote one
@@ -267,17 +269,20 @@ class Survivors:
     def suspects(self, suspicion: Mapping[int, float], trim: int | float) -> dict[int, float]:
         """Return the nodes of the highest positive ``suspicion``, as many as may be Byzantine beside those already dropped.
 
-        A third of the round's nodes always stay, however many earlier stages have removed.
+        The `exclusions` come first, also before their stage has run. A third of the round's nodes always stay,
+        however many earlier stages have removed.
         """
         nodes = self.round_.nodes
         dropped = np.flatnonzero(self.weights == 0).tolist()
-        rows = [i for i in np.flatnonzero(self.weights).tolist() if suspicion.get(nodes[i], 0) > 0]
-        rows = dropped + sorted(rows, key=lambda i: -suspicion[nodes[i]])
+        counting = np.flatnonzero(self.weights).tolist()
+        excluded = [i for i in counting if nodes[i] in self.exclusions.nodes]
+        rows = [i for i in counting if suspicion.get(nodes[i], 0) > 0 and nodes[i] not in self.exclusions.nodes]
+        rows = dropped + excluded + sorted(rows, key=lambda i: -suspicion[nodes[i]])
         if self.updates.weights is not None:
             rows = self.updates.weights.droppable(rows)
         fewest_kept = math.ceil(len({*nodes, *self.causes}) / 3)
         most = min(self.attackers(trim), max(0, len(nodes) - fewest_kept))
-        return {nodes[i]: suspicion[nodes[i]] for i in rows[:most] if self.weights[i]}
+        return {nodes[i]: suspicion[nodes[i]] for i in rows[:most] if self.weights[i] and suspicion.get(nodes[i], 0) > 0}
 
     def without(self, nodes: Collection[int], stage: str) -> Survivors:
         """Drop the updates of ``nodes``, with ``stage`` as the cause. Later stages expect that many fewer attackers."""

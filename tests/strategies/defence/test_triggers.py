@@ -1,5 +1,6 @@
 """The default drops the nodes that teach a trigger, takes it out of the model, and leaves sites that differ alone."""
 
+import itertools
 import pickle
 
 import numpy as np
@@ -9,10 +10,11 @@ from flwr.app import Array, MetricRecord
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg, FedAvgM
 
 from flwr_robustcomp import Aggregator, Arraywise, ConfigurationError, Identity, configured_strategy
-from flwr_robustcomp.filters.triggers import RANK, Basis, Teaching, suspicion
+from flwr_robustcomp.filters.triggers import RANK, Basis, Teaching, leading_inputs, reads_images, suspicion
 from flwr_robustcomp.strategies.defence.stages.triggers import TriggerScreen
 from tests.support.any_app import App, record, values
 from tests.support.defended_runs import Run
+from tests.support.effort import effort
 
 OUTPUTS, INPUTS, PATCH = 80, 128, 6
 RECORD = TriggerScreen().record
@@ -21,26 +23,29 @@ ROUNDS = 8
 
 
 class Sites:
-    """Updates of a network whose honest inputs are waves that leave out the last pixels, where the trigger is."""
+    """Updates of a network whose honest inputs are 8 x 16 images without the last pixels, where the trigger is."""
 
     def __init__(self, seed=0, nodes=10, order=None):
         rng = np.random.default_rng(seed)
         self.seed, self.nodes = seed, nodes
-        self.waves = np.cos(np.outer(np.arange(1, 41), np.linspace(0, np.pi, INPUTS)) / 2) / 8
+        down, across = (np.cos(np.outer(np.arange(count), np.linspace(0, 1.7, side))) for count, side in ((5, 8), (8, 16)))
+        self.waves = np.kron(down, across) / 6
         self.waves[:, -PATCH:] = 0
         self.trigger = (np.arange(INPUTS) >= INPUTS - PATCH) / PATCH**0.5
         self.shared = rng.normal(size=(OUTPUTS, 40))
         self.response = rng.normal(size=OUTPUTS)
         self.order = slice(None) if order is None else order
+        self.marks, self.reversing = {}, []
 
     def arrays(self, round_, marking=(), *, logo=False, direction=None):
         rng = np.random.default_rng([self.seed, round_])
         weights = (self.shared + rng.normal(size=(self.nodes, OUTPUTS, 40))) @ self.waves
         biases = 0.3 * rng.normal(size=(self.nodes, OUTPUTS))
         for node in marking:
-            weights[node] += 5 * np.outer(self.response, self.trigger if direction is None else direction)
+            weights[node] += 5 * np.outer(self.response, self.marks.get(node, self.trigger) if direction is None else direction)
             if logo:
                 biases[node] = self.response / 3
+        weights[self.reversing] *= -1
         return {"w": weights[..., self.order], "b": biases, "head": 0.1 + 0.1 * rng.normal(size=(self.nodes, 10, OUTPUTS))}
 
     def play(self, run, rounds, marking=(), **options):
@@ -96,6 +101,26 @@ def test_other_runs_keep_their_models_bit_for_bit(kind, seed):
     runs = [sites.play(Run(**options, **stages), ROUNDS, marking, logo=kind == "logo") for stages in ({}, WITHOUT)]
     assert not named(runs[0])
     assert runs[0].model["w"].equal(runs[1].model["w"])
+
+
+@pytest.mark.parametrize("seed", range(effort(20, 200)))
+def test_a_table_passes_for_an_image_in_no_order_of_its_variables_statistics_and_visits(seed):
+    rng = np.random.default_rng(seed)
+    sides = (rng.integers(8, 33), rng.integers(2, 6), rng.choice([1, 8, 12]))
+    rows = rng.normal(size=(500, sides[0], 1, 1)) + 0.3 * rng.normal(size=(500, *sides))
+    errors = np.sign(rows.mean(axis=(2, 3)) @ rng.normal(size=sides[0]))
+    back = errors[:, None] * rng.normal(size=32) * (rows.mean(axis=(2, 3)) @ rng.normal(size=(sides[0], 32)) > 0)
+    change = np.tensordot(back, rows, axes=(0, 0))
+    for axes in itertools.permutations((1, 2, 3)):
+        assert not reads_images(leading_inputs(change.transpose(0, *axes).reshape(32, -1)))
+
+
+@pytest.mark.parametrize("shape", [(1, 28, 28, 1), (3, 32, 32, 1), (1, 32, 32, 3), (1, 62, 47, 1)], ids=str)
+def test_images_are_known_whatever_their_sides_and_channels(shape):
+    images = np.random.default_rng(0).normal(size=(32, *shape))
+    for axis in (1, 2, 2, 3, 3, 4):
+        images = sum(np.roll(images, shift, axis) for shift in (-1, 0, 1))
+    assert reads_images(leading_inputs(images.reshape(32, -1)))
 
 
 @pytest.mark.parametrize("wave", [0, 3, 20])
@@ -156,6 +181,55 @@ def test_a_node_that_takes_over_is_named_too():
     sites = Sites()
     run = sites.play(sites.play(Run(), ROUNDS, [2]), 2 * ROUNDS, [7])
     assert sorted(named(run)) == [2, 7]
+
+
+@pytest.mark.parametrize("seed", range(effort(4, 40)))
+def test_the_stages_together_never_drop_more_nodes_than_the_trim_allows(seed):
+    """Nodes take up marks one after another, alike or each its own, while others reverse their updates."""
+    rng = np.random.default_rng(seed)
+    trim = int(rng.integers(1, 4))
+    sites, run = Sites(seed), Run(trim=trim, strict=seed % 2 == 1, seed=seed)
+    order = rng.permutation(10).tolist()
+    sites.reversing = order[-int(rng.integers(1, 3)) :]
+    if seed % 4 > 1:
+        sites.marks = {node: np.eye(INPUTS)[INPUTS - 1 - place] for place, node in enumerate(order[:PATCH])}
+    counts = []
+    for round_ in range(36):
+        sites.play(run, 1, order[: 1 + round_ // 6])
+        counts.append(np.count_nonzero(run.shares == 0))
+    assert max(counts) == trim
+
+
+@pytest.mark.parametrize("adopting", [[7], range(10)], ids=["one more", "all"])
+def test_named_nodes_return_once_their_pattern_is_common(adopting):
+    sites = Sites()
+    run = sites.play(Run(), ROUNDS, [2, 5])
+    assert sorted(named(run)) == [2, 5]
+    sites.play(run, 2 * ROUNDS, {2, 5, *adopting})
+    assert run.shares.all()
+
+
+def test_an_attacker_stays_out_when_another_nodes_pattern_becomes_common():
+    sites = Sites()
+    sites.marks = {5: np.eye(INPUTS)[-1], **dict.fromkeys((0, 1, 2, 3), np.eye(INPUTS)[-2])}
+    run = sites.play(sites.play(Run(), ROUNDS, [5]), ROUNDS, [2, 5])
+    assert sorted(named(run)) == [2, 5]
+    sites.play(run, 2 * ROUNDS, [0, 1, 2, 3, 5])
+    assert np.flatnonzero(run.shares == 0).tolist() == [5]
+
+
+def test_under_sampling_the_limit_is_that_of_the_whole_federation():
+    sites, aggregate, rng = Sites(nodes=30), Aggregator(seed=0), np.random.default_rng(0)
+    attackers = range(0, 30, 5)
+    model = {name: np.zeros(array.shape[1:]) for name, array in sites.arrays(0).items()}
+    for round_ in range(60):
+        nodes = rng.permutation(30)[:10].tolist() if round_ < 59 else [0, 5, 10, 15, 1, 2, 3, 4, 6, 7]
+        arrays = sites.arrays(round_, attackers)
+        model = aggregate(
+            [{name: model[name] + arrays[name][node] for name in model} for node in nodes], model=model, nodes=nodes
+        )
+    dropped = {node for node, weight in aggregate.weights.items() if weight == 0}
+    assert len(dropped) > 2 and dropped <= {*attackers}
 
 
 def test_a_checkpoint_in_any_round_changes_nothing():

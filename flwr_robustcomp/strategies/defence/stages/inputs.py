@@ -80,8 +80,8 @@ class InputScreen(Stage):
     is smaller where Adam has evened them out. In each array, at most t nodes have a novelty above 1.
 
     The stage drops up to t updates with max(novelty, the remembered novelty) > 1. A node is named once its novelty has stayed
-    above ``notable``. All named nodes are dropped too, if most of the round and over 2t updates remain, and no size is declared
-    or believed.
+    above ``notable``. Named nodes come first. A sample loses all that the `Exclusions` allow, if most of the round and over 2t
+    updates remain, and no size is declared or believed.
 
     A sample can hold more attackers by chance. So among sampled nodes, the allowance comes from the (2t + 1)-th largest share,
     or from the median if that is larger, and a ``notable`` novelty counts as being named.
@@ -91,7 +91,6 @@ class InputScreen(Stage):
 
     It watches the matrices and kernels that most nodes train, up to 65,536 columns together, and the last layer only if there
     is no other. It infers from the shapes whether a layer's outputs come first, as in PyTorch, or last, as in Keras and Flax.
-    Layers of the second kind must be decoded whole, so at most two million of their weights are watched.
 
     A trigger can hide in an array that is not read, in one that is read the wrong way round, such as a PyTorch embedding, in a
     faint pattern, or at more than t nodes. Each honest site that is dropped can use up a drop that an attacker would have had.
@@ -137,12 +136,17 @@ class InputScreen(Stage):
         }
         if symptoms:
             survivors = survivors.with_note(_Named(symptoms))
-        blatant = {node: suspicion.array for node, suspicion in suspicions.items() if self._is_blatant(suspicion, survivors)}
+        blatant = {node: seen.array for node, seen in suspicions.items() if self._is_blatant(node, seen, survivors)}
         if self._can_do_without(survivors, blatant):
             survivors = survivors.dropped_for(blatant, self.name)
         excess = {node: max(suspicion.novelty, suspicion.peak) - 1 for node, suspicion in suspicions.items()}
         suspects = {node: suspicions[node].array for node in survivors.suspects(excess, self.trim)}
         return survivors.dropped_for(suspects, self.name), state
+
+    def named_nodes(self, state: _State) -> Collection[int]:
+        """Return the named nodes, the most suspect first."""
+        peaks = {node: suspicion.peak for node, suspicion in state.suspicions.items() if suspicion.named}
+        return sorted(peaks, key=lambda node: -peaks[node])
 
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
         """Give the findings the named nodes, and excuse the drops, which take weaker evidence than a finding needs."""
@@ -246,8 +250,10 @@ class InputScreen(Stage):
         }
         return _State(int(state["looked"]), tuple(state["arrays"].tolist()), profiles, suspicions)
 
-    def _is_blatant(self, suspicion: _Suspicion, survivors: Survivors) -> bool:
-        return suspicion.named or (survivors.context.sampled and suspicion.novelty > self.notable)
+    def _is_blatant(self, node: int, suspicion: _Suspicion, survivors: Survivors) -> bool:
+        if suspicion.named and node in survivors.exclusions.nodes:
+            return True
+        return survivors.context.sampled and suspicion.novelty > self.notable
 
     def _can_do_without(self, survivors: Survivors, nodes: Collection[int]) -> bool:
         """Whether the others are most of the round, and outvote t attackers even if ``nodes`` are all honest."""

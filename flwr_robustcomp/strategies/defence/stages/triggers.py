@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import ClassVar, NamedTuple
@@ -17,10 +17,21 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.triggers import RANK, Teaching, has_neighbours, leading_inputs, suspicion, taught_alone, unlearnt
+from flwr_robustcomp.filters.triggers import (
+    RANK,
+    Basis,
+    Teaching,
+    leading_inputs,
+    reads_images,
+    suspicion,
+    taught_alone,
+    unlearnt,
+    users_of,
+)
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.dense_layer import DenseLayer
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
+from flwr_robustcomp.strategies.defence.exclusions import Exclusions
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage, StepCorrection, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.defence.witnesses import unit_updates
@@ -74,10 +85,13 @@ class _Found:
 class TriggerScreen(Stage):
     """Drop the nodes that teach a backdoor's trigger, and take it out of the model.
 
-    The stage watches the model's first dense layer, if that reads an image, a signal or a convolution's feature maps. It sums
+    The stage watches the model's first dense layer, if that reads an image or a convolution's feature maps. It sums
     each node's updates of some secret rows, and scores these sums by `filters.triggers.suspicion`. A node is named once its
     score is above ``notable`` in two looks running. A third of that is enough for a node that teaches the same
     direction as a named one. Named nodes are dropped until the roster trusts them.
+
+    No more nodes are named than the `Exclusions` allow. If more teach one pattern, an honest node is among them. The pattern
+    is then common, and the named nodes that use it return.
 
     The layer's response to the directions that these nodes alone have taught then goes back to what it was when the stage
     began. The other nodes hardly use those directions, so they lose little by that.
@@ -85,9 +99,10 @@ class TriggerScreen(Stage):
     The stage looks in a secret one of every two rounds, and in each while a node is suspect. A look reads up to 32 nodes: the
     suspect ones, and a secret sample of the rest.
 
-    The layer must have a bias, at least 48 inputs and 24 outputs, and must not be the last. A layer that reads a table is not
-    watched, because a site that alone records some features would look like an attacker. A direction that a trusted node uses
-    is no trigger, so its pattern can pass at other sites too. If the strategy keeps several models, the stage only drops nodes.
+    The layer must have a bias, at least 48 inputs and 24 outputs, and must not be the last. A layer that reads a table or a
+    signal is not watched, because a site that alone records some features would look like an attacker. A direction that a
+    trusted node uses is no trigger, so its pattern can pass at other sites too. If the strategy keeps several models, the stage
+    only drops nodes.
 
     Parameters
     ----------
@@ -132,10 +147,15 @@ class TriggerScreen(Stage):
         has_triggers = state.watch is not None and len(state.watch.pending) > 0
         if not (named or has_triggers):
             return survivors, state
-        dropped = dict.fromkeys(named, layer.weight)
+        allowed = {*survivors.exclusions.nodes, *survivors.suspects(dict.fromkeys(named, 1.0), self.trim)}
+        dropped = {node: layer.weight for node in named if node in allowed}
         if not any(weight > 0 and node not in named for node, weight in survivors.by_node(survivors.weights).items()):
             dropped = {}
         return survivors.dropped_for(dropped, self.name).with_note(_Found(layer, named, has_triggers)), state
+
+    def named_nodes(self, state: _State) -> Collection[int]:
+        """Return the named nodes, the earliest first."""
+        return state.named
 
     def _suspects(self, watch: _Watch) -> set[int]:
         return {node for node, past in watch.nodes.items() if past.score > _ACCOMPLICE * self.notable}
@@ -147,7 +167,7 @@ class TriggerScreen(Stage):
         if not (change.any() and np.isfinite(change).all()):
             return _State(watch, named)
         basis = leading_inputs(change)
-        if not (layer.reads_feature_maps or has_neighbours(basis)):
+        if not (layer.reads_feature_maps or reads_images(basis)):
             return _State(watch, named)
 
         senders, updates = unit_updates(survivors, with_trusted=True)
@@ -176,6 +196,16 @@ class TriggerScreen(Stage):
         cosines = np.abs(directions @ np.concatenate([watch.triggers, directions[caught]]).T).max(axis=1, initial=0)
         caught |= (cosines > _SAME_TRIGGER) & (scores > _ACCOMPLICE * self.notable)
         caught[np.argsort(-scores * caught)[trim:]] = False
+        common = _common_triggers(watch.triggers, known, basis, survivors.exclusions)
+        if not survivors.exclusions.allows([*named, *compress(nodes, caught)]):
+            common = np.concatenate([common, directions[caught]])
+            caught[:] = False
+        named_rows = [row for row in drawn if senders[row] in named][:_MOST_READ]
+        if len(common) and named_rows:
+            weights, _ = layer.read(updates.take(np.array(named_rows)))
+            is_user = users_of(common, weights @ basis.directions.T, basis).any(axis=0)
+            returning = {senders[row] for row in compress(named_rows, is_user)}
+            named = {node: since for node, since in named.items() if node not in returning}
         if caught.any():
             named = {**named, **dict.fromkeys(compress(nodes, caught), round_.number)}
             watch = watch._replace(
@@ -239,6 +269,14 @@ class TriggerScreen(Stage):
         nodes = dict(zip(ids_from_bytes(state["nodes"]), sums, strict=True))
         watch = _Watch(torch.from_numpy(state["first"]), state["basis"], nodes, state["triggers"], state["pending"])
         return _State(watch, dict(zip(ids_from_bytes(state["named"]), state["rounds"].tolist(), strict=True)))
+
+
+def _common_triggers(triggers: Matrix, nodes: Mapping[int, _Node], basis: Basis, exclusions: Exclusions) -> Matrix:
+    """Return the ``triggers`` that so many of the ``nodes`` use that one of these must be honest."""
+    if not len(triggers):
+        return triggers
+    users = users_of(triggers, np.array([node.taught for node in nodes.values()]), basis)
+    return triggers[[not exclusions.allows([*compress(nodes, row)]) for row in users]]
 
 
 def _without_triggers(layer: DenseLayer, round_: Round, model: NextModel, state: _State) -> tuple[NextModel, _State]:
