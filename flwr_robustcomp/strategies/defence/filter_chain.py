@@ -147,7 +147,7 @@ class Sketch(Stage):
         if runs is None or all(compressor.flat for compressor in compressors) or not round_.updates:
             return survivors.with_note(SketchedRuns(runs)), state
         payloads = [update.payloads for update in round_.updates]
-        hidden = misleading(survivors.updates.norms, estimate_norms(compressors, payloads, runs))
+        hidden = misleading(np.array(round_.norms()), estimate_norms(compressors, payloads, runs))
         if hidden is None or (hidden.any() and not self.trim):
             return survivors, state
         if weights is not None and weights.trusted[hidden].any():
@@ -216,10 +216,11 @@ class FilterChain(Stage):
         root = None
         if self.root is not None:
             root = self.root.asked(round_, self.filters, LONGEST)
+        norms = np.array(round_.norms())  # as sent, like the inner products
         implicit = None
         if runs is None:
-            implicit = _implicit(round_, updates.norms, survivors.context.seed)
-        plain = Vectors(updates.norms, lambda: round_.gram(runs), implicit=implicit)
+            implicit = _implicit(round_, norms, survivors.context.seed)
+        plain = Vectors(norms, lambda: round_.gram(runs), implicit=implicit)
         trims = [stage.trim for stage in self.filters if stage.trim and "agreement" in stage.looks_at]
         if trims:
             state = state.after(round_.number, round_.nodes, plain, survivors.attackers(trims[0]), round_.layout.dim)
@@ -234,7 +235,7 @@ class FilterChain(Stage):
         )
         if root is not None:
             beside = root.beside(beside)
-        vectors = updates.rescaled(Vectors(updates.norms, lambda: plain.gram, beside, implicit))
+        vectors = updates.rescaled(Vectors(norms, lambda: plain.gram, beside, implicit))
         if plain.has_gram:  # already computed for the agreement; the report's spread and distances reuse it
             _ = vectors.gram
         result, weakened = run_filters(self.filters, vectors, survivors.budget, survivors.asked)
@@ -306,7 +307,7 @@ def reported_vectors(survivors: Survivors, filters: Sequence[Filter]) -> Vectors
 def _estimated(survivors: Survivors, directions: Directions) -> Vectors:
     """Return the updates with inner products from a sample of a large model's coordinates, and of a large round's updates."""
     round_ = survivors.round_
-    norms = survivors.updates.norms
+    norms = np.array(round_.norms())
     seed = survivors.context.seed
     rng = generator(seed, "sample of coordinates", round_=round_.number)
     gram = ImplicitGram([(span.compressor, payloads) for span, payloads in round_.by_span()], norms, rng)

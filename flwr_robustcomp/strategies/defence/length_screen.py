@@ -15,6 +15,7 @@ from flwr_robustcomp.filters.length import length_limit
 from flwr_robustcomp.filters.weights import relative_sizes
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST
 from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.buffers import clip_buffers
 from flwr_robustcomp.strategies.defence.stage import Excuse, Stage, ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.defence.witnesses import Witnesses
@@ -47,6 +48,7 @@ class LengthScreen(Stage):
 
     ``before_clipping`` is set if a later stage clips norms. It then uses the largest median so far, so nodes that keep training
     are not dropped when others stop. An update whose norm is explained by its node's example count passes, to be clipped.
+    A small array that outweighs the rest of its update, such as a scaler, is first clipped by itself (`defence.buffers`).
 
     Up to ``factor_of_two`` times the median, an update also passes if it has one of the ``excuses``:
 
@@ -70,6 +72,8 @@ class LengthScreen(Stage):
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Drop updates whose norm is far above the median. The state keeps the highest cut-off, and each node's first norm."""
+        if self.before_clipping:
+            survivors = clip_buffers(survivors, survivors.expected(self.trim), _OVERLONG)
         factor = self.factor_for(survivors.asked)
         median = length_limit(survivors.full_lengths, survivors.budget.expected(self.trim), 1)
         if factor is None:

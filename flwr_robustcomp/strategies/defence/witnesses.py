@@ -13,6 +13,7 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.similarity import Cosines
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, Stratum, cosines_with_witnesses, draw_blocks
+from flwr_robustcomp.strategies.defence.buffers import Buffers
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
@@ -98,6 +99,9 @@ def unit_updates(survivors: Survivors, *, with_trusted: bool = False) -> tuple[l
     """Return the nodes whose updates have a direction, and these updates as clipped so far, scaled to unit length."""
     round_ = survivors.round_
     factors = survivors.factors / np.sqrt(round_.folding.gains)  # or the noise of folded arrays would outweigh the others
+    buffers = survivors.note(Buffers)
+    if buffers is not None:
+        factors[:, buffers.indices] = 0
     norms = np.hypot.reduce(round_.array_norms() * factors, axis=1)
     shortest = math.sqrt(np.finfo(f"f{round_.layout.working_dtype.itemsize}").tiny)
     compared = (norms > shortest) & (survivors.shares > 0)
