@@ -30,7 +30,9 @@ _NOTHING: tuple[tuple[Slot, ...], Floats] = (), np.empty(0)
 def encode_in_groups(trained: Trained, compressor: Arraywise, *, measured: bool) -> tuple[Array, list[float]]:
     """Return the Array that `CompressionMod.pack` would give, and a list with its contraction factor if it is ``measured``."""
     layout = trained.exchange.layout
-    exact = frozenset(layout.numbers[name] for name in trained.moved.unquantised(compressor.planes))
+    unquantised = trained.moved.unquantised(compressor.planes)
+    trained.note_untouched(unquantised)
+    exact = frozenset(layout.numbers[name] for name in unquantised)
     moved = {layout.numbers[name] for name in trained.moved.slots}
     compressor = _prepared(compressor, round_of(trained.exchange.message), layout.shapes, exact)
     groups = _Groups(trained, measured=measured)

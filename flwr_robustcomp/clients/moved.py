@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -10,7 +10,14 @@ import numpy as np
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values
-from flwr_robustcomp.compressors.packing.exact import Fragility, fragility, moving_sums, replaced_arrays, unquantised_arrays
+from flwr_robustcomp.compressors.packing.exact import (
+    Fragility,
+    fragility,
+    moving_sums,
+    replaced_arrays,
+    unquantised_arrays,
+    zeros_drown_steps,
+)
 from flwr_robustcomp.compressors.packing.layout import Layout, Slot
 from flwr_robustcomp.compressors.packing.packing import Span
 
@@ -34,11 +41,14 @@ class Moved:
         The arrays that have moved, by name.
     values : callable
         Returns an array's values before and after training. If the app replies with an update, both are those before.
+    masked : collection of str
+        The arrays with zeros that the app's strategy will see. It may leave those out of its mean, but not their noise.
     """
 
     layout: Layout
     slots: dict[str, Slot]
     values: Callable[[Slot], tuple[Values, Values]]
+    masked: Collection[str] = ()
 
     def large(self) -> Iterator[tuple[str, Values, Values]]:
         """Yield the name of each array that could be quantised, with its values before and after training."""
@@ -52,7 +62,8 @@ class Moved:
         def fragile(name: str) -> Fragility:
             return Fragility.ENTRIES if name in sums else fragility(*self._values_of(name), bits)
 
-        return unquantised_arrays(shapes, self.slots, fragile) | replaced_arrays(self.large())
+        drowned = {name for name in self.masked if zeros_drown_steps(*self._values_of(name), bits)}
+        return unquantised_arrays(shapes, self.slots, fragile) | drowned | replaced_arrays(self.large())
 
     def _values_of(self, name: str) -> tuple[Values, Values]:
         return self.values(self.slots[name])

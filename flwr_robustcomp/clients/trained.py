@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from typing import Self
 
@@ -24,6 +24,7 @@ from flwr_robustcomp.compressors.packing.exact import (
 )
 from flwr_robustcomp.compressors.packing.layout import Slot
 from flwr_robustcomp.compressors.packing.padding import Padding, is_weight_matrix, padded_entries, padding_of
+from flwr_robustcomp.compressors.packing.untouched import untouched_slices
 from flwr_robustcomp.wire import npy
 
 __all__ = ["Trained"]
@@ -50,6 +51,8 @@ class Trained:
         The slices that the app returned as zeros. In ``arrays`` they have their received values, so their update is zero.
     zeros : dict of str to bytes
         The masks of the arrays with scattered zeros (`wire.zeros`).
+    untouched : dict of str to Padding
+        The slices that `note_untouched` has found.
     """
 
     exchange: Exchange
@@ -60,6 +63,7 @@ class Trained:
     tied: dict[str, str]
     padding: dict[str, Padding] = field(default_factory=dict)
     zeros: dict[str, bytes] = field(default_factory=dict)
+    untouched: dict[str, Padding] = field(default_factory=dict)
     _read: dict[str, tuple[Values, Values]] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     @classmethod
@@ -84,10 +88,24 @@ class Trained:
             trained._note_zeros()
         return trained
 
+    @functools.cached_property
+    def _wants_every_zero(self) -> bool:
+        return wire.offer.reads(self.exchange.message.content, wire.zeros.EVERY_ZERO)
+
     def _note_zeros(self) -> None:
-        for name, before, after in self.moved.large():
-            if has_scattered_zeros(before, after):
+        for name, slot in self._moved_slots.items():
+            before, after = self._values(slot)
+            needs_mask = not after.all() if self._wants_every_zero else has_scattered_zeros(before, after)
+            if needs_mask:
                 self.zeros[name] = write_zeros(before, after)
+
+    def note_untouched(self, unquantised: Container[str]) -> None:
+        """Find the slices of the quantised arrays that training has not changed, if the server reads masks."""
+        if self.reply != "weights" or not wire.offer.reads(self.exchange.message.content, wire.zeros.FORMAT):
+            return
+        for name, slot in self._moved_slots.items():
+            if name not in unquantised and len(slot.sides) > 1 and (slices := untouched_slices(*self._values(slot))):
+                self.untouched[name] = slices
 
     def _take_padding(self) -> None:
         """Move the zero padding out of ``arrays``, if a weight matrix has any."""
@@ -108,7 +126,8 @@ class Trained:
     @property
     def moved(self) -> Moved:
         """The arrays whose update is not zero. Keeping this would make a cycle, which holds the model until a collection."""
-        return Moved(self.exchange.layout, self._moved_slots, self._values)
+        masked = self.zeros.keys() if self._wants_every_zero else ()
+        return Moved(self.exchange.layout, self._moved_slots, self._values, masked)
 
     @functools.cached_property
     def _moved_slots(self) -> dict[str, Slot]:

@@ -1,6 +1,6 @@
 """The record in which a training reply marks what bypasses compression; the update vector keeps its layout.
 
-The ConfigRecord `RECORD` has up to four comma-separated strings. Their indices refer to the model's compressed arrays.
+The ConfigRecord `RECORD` has up to five comma-separated strings. Their indices refer to the model's compressed arrays.
 
 ``exact``
     Arrays whose new values are sent dense, in extra Arrays named by `array_name`. Their part of the compressed update is zero.
@@ -9,7 +9,8 @@ The ConfigRecord `RECORD` has up to four comma-separated strings. Their indices 
 ``padded``
     Zero padding (`packing.padding`), in which the update is zero. Each item is ``array.axis.mask``: an index, an axis, and
     one bit for each position along that axis, in hexadecimal with the first bit highest.
-
+``untouched``
+    The slices that training has not changed (`packing.untouched`), in the same form.
 ``zeros``
     The masks of pruned arrays (`wire.zeros`).
 
@@ -38,8 +39,10 @@ __all__ = [
     "padding_fits",
     "read",
     "read_padding",
+    "read_untouched",
     "write",
     "write_padding",
+    "write_untouched",
 ]
 
 RECORD = "robustcomp.buffers"
@@ -57,10 +60,11 @@ INTEGERS_FORMAT = "robustcomp/integers/1"
 """A server that lists this among its stypes takes a small model of integers as the app has returned it."""
 
 _PADDED = "padded"
+_UNTOUCHED = "untouched"
 _PADDING_ITEM = re.compile(r"([0-9]{1,9})\.([0-9]{1,2})\.([0-9a-f]+)")
 
 _LONGEST_PADDING = 2**18
-"""The most characters in ``padded``, which must leave room for a reply's metrics."""
+"""The most characters in ``padded`` and ``untouched``, which must leave room for a reply's metrics."""
 
 
 def array_name(position: int) -> str:
@@ -131,22 +135,43 @@ def write_padding(content: RecordDict, layout: Layout, paddings: Mapping[str, Pa
         content[RECORD] = ConfigRecord({**content.config_records.get(RECORD, {}), _PADDED: _padding_text(layout, paddings)})
 
 
+def write_untouched(content: RecordDict, layout: Layout, slices: Mapping[str, Padding]) -> None:
+    """Add the untouched slices of the named arrays to a reply's content, if it has room for them beside its padding."""
+    if not slices:
+        return
+    fields = content.config_records.get(RECORD, ConfigRecord())
+    text = _padding_text(layout, slices)
+    if len(text) + len(str(fields.get(_PADDED, ""))) <= _LONGEST_PADDING:
+        content[RECORD] = ConfigRecord({**fields, _UNTOUCHED: text})
+
+
+def read_untouched(content: RecordDict, layout: Layout) -> dict[str, Padding]:
+    """Parse a reply's untouched slices, by array name; `WireError` if they are malformed."""
+    if RECORD not in content or _UNTOUCHED not in content[RECORD]:
+        return {}
+    return _read_slices(content[RECORD][_UNTOUCHED], _UNTOUCHED, layout)
+
+
 def read_padding(content: RecordDict, layout: Layout, *, offered: bool) -> dict[str, Padding]:
     """Parse a reply's padding, by array name; `WireError` if it is malformed, or if the server has not ``offered`` it."""
     if RECORD not in content or (text := content[RECORD].get(_PADDED)) is None:
         return {}
     if not offered:
         raise WireError(f"{RECORD}.{_PADDED} must be absent, because the server has not offered {PADDING_FORMAT}")
+    return _read_slices(text, _PADDED, layout)
+
+
+def _read_slices(text: object, field: str, layout: Layout) -> dict[str, Padding]:
     if not isinstance(text, str) or len(text) > _LONGEST_PADDING:
-        raise WireError(f"{RECORD}.{_PADDED} must be text of at most {_LONGEST_PADDING} characters")
+        raise WireError(f"{RECORD}.{field} must be text of at most {_LONGEST_PADDING} characters")
     paddings: dict[str, Padding] = {}
     for item in text.split(","):
         if (match := _PADDING_ITEM.fullmatch(item)) is None or int(match[1]) >= len(layout.compressed):
-            raise WireError(f"{RECORD}.{_PADDED} must list array.axis.mask for the model's arrays, got {item[:32]!r}")
+            raise WireError(f"{RECORD}.{field} must list array.axis.mask for the model's arrays, got {item[:32]!r}")
         slot, axis = layout.compressed[int(match[1])], int(match[2])
         padding = paddings.get(slot.name, {})
         if axis >= len(slot.sides) or axis in padding or len(match[3]) != 2 * -(-slot.sides[axis] // 8):
-            raise WireError(f"{RECORD}.{_PADDED} must have at most one whole mask per axis of {slot.sides}, got {item[:32]!r}")
+            raise WireError(f"{RECORD}.{field} must have at most one whole mask per axis of {slot.sides}, got {item[:32]!r}")
         bits = np.unpackbits(np.array([*bytes.fromhex(match[3])], np.uint8), count=slot.sides[axis])
         paddings[slot.name] = {**padding, axis: bits.astype(np.bool_)}
     return paddings

@@ -18,10 +18,13 @@ from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire import npy
 from flwr_robustcomp.wire.exact import RECORD
 
-__all__ = ["ARRAY", "FIELD", "FORMAT", "attached", "detached", "is_listed", "read", "write"]
+__all__ = ["ARRAY", "EVERY_ZERO", "FIELD", "FORMAT", "attached", "detached", "is_listed", "read", "write"]
 
 FORMAT = "robustcomp/zeros/1"
 """A server that reads masks lists this among its stypes (`offer.READS`)."""
+
+EVERY_ZERO = "robustcomp/zeros/every"
+"""A server lists this too if the app's own code reads the replies. Each changed array with any zero then has a mask."""
 
 FIELD = "zeros"
 ARRAY = "robustcomp.zeros"

@@ -277,6 +277,9 @@ class CompressionMod(TrainingMod):
         spans: Sequence[Span] = packing.spans(layout, round_of(message))
         if any(isinstance(span.compressor, Arraywise) for span in spans):
             spans = trained.moved.prepare(spans, feedback=feedback or uses_ef21)
+        whole = spans[0].compressor
+        if isinstance(whole, Arraywise) and bound is None and not (feedback or uses_ef21):  # a residual touches any slice
+            trained.note_untouched({layout.compressed[number].name for number in whole.exact})
         needs_whole_update = self.report_norm is not None or self.report_delta or bound is not None
         parts = parts_of(spans, layout.compressed, whole=needs_whole_update)
         plan = _Plan(parts, bound)
@@ -328,6 +331,7 @@ class CompressionMod(TrainingMod):
         exchange.write(arrays)
         wire.exact.write(exchange.answer.content, arrays, exchange.layout, exact, trained.tied)
         wire.exact.write_padding(exchange.answer.content, exchange.layout, trained.padding)
+        wire.exact.write_untouched(exchange.answer.content, exchange.layout, trained.untouched)
         wire.zeros.write(exchange.answer.content, arrays, exchange.layout, trained.zeros)
 
     def _report(self, content: RecordDict, norms: Sequence[float], deltas: Sequence[float]) -> None:

@@ -51,6 +51,7 @@ __all__ = [
     "is_replaced",
     "is_small_model",
     "keeps_non_finite",
+    "mean_square_step",
     "moving_sums",
     "possible_statistics",
     "replaced_arrays",
@@ -58,6 +59,7 @@ __all__ = [
     "size_beyond",
     "statistics_of",
     "unquantised_arrays",
+    "zeros_drown_steps",
 ]
 
 # -- statistics, masks and constants -------------------------------------------------------------------------------------------
@@ -279,6 +281,13 @@ def _sampled(before: npt.NDArray[Any], after: npt.NDArray[Any], most: int | None
     return np.array([before.take(places), after.take(places)], np.float64)
 
 
+def mean_square_step(before: Values, after: Values) -> float:
+    """Estimate the mean square of an array's update, without its largest sixteenth, so that outliers cannot raise it."""
+    old, new = _sampled(before, after)
+    squares = np.sort(np.square(new - old))
+    return float(squares[: len(squares) * 15 // 16].mean())
+
+
 def fragility(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2) -> Fragility:
     """Return what the noise of quantising the update from ``before`` to ``after`` to so many ``bits`` could ruin.
 
@@ -386,6 +395,13 @@ def has_scattered_zeros(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bo
     zeros = (after == 0).reshape(rows, -1)
     untouched = zeros.all(axis=1) & (before == 0).reshape(rows, -1).all(axis=1)
     return bool(zeros[~untouched].any())
+
+
+def zeros_drown_steps(before: Values, after: Values, bits: int) -> bool:
+    """Whether a node has set so much to zero that the noise of that update exceeds the steps of the weights that it keeps."""
+    old, new = _sampled(before, after)
+    kept = new != 0
+    return bool(kept.any()) and _noise(old, new, bits) * _NOISE[bits] > _noise(old[kept], new[kept], bits)
 
 
 def is_decaying(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int) -> bool:

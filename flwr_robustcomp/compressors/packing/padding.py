@@ -15,10 +15,13 @@ from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values
 from flwr_robustcomp.compressors.packing.exact import is_non_negative, is_replaced
 
-__all__ = ["Padding", "is_weight_matrix", "padded_entries", "padding_of"]
+__all__ = ["PADDING_MARGIN", "Padding", "is_weight_matrix", "padded_entries", "padding_of"]
 
 Padding = Mapping[int, npt.NDArray[np.bool_]]
 """The padding of one array: by axis, a mask of the indices whose slices are zero."""
+
+PADDING_MARGIN = 2.0
+"""A node's padding or mask may remove this multiple of the norm that half of the nodes remove from the array."""
 
 
 def padded_entries(padding: Padding, shape: tuple[int, ...]) -> npt.NDArray[np.bool_]:

@@ -1,16 +1,20 @@
-"""`Zeros`, which takes the noise of rounding out of the places that the nodes keep at zero, as in a pruned model."""
+"""`Zeros`, which takes the noise of rounding out of the places that the nodes have set to zero or left untouched."""
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.masks import Mask
-from flwr_robustcomp.compressors.coding.values import as_view
+from flwr_robustcomp.compressors.coding.values import as_numpy, as_view
 from flwr_robustcomp.compressors.coding.zeros import read_zeros
+from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.compressors.packing.padding import PADDING_MARGIN, Padding, padded_entries
 from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
 
@@ -20,27 +24,64 @@ __all__ = ["Zeros"]
 class Zeros:
     """Applies the masks of the ``updates`` that a round has kept.
 
-    A mask bypasses the stages. So a weight becomes zero only if it is zero at every one of these nodes, and a node's own mask
-    can otherwise only shorten its update. A Byzantine node can keep a weight from zero, but cannot put one there.
+    A mask bypasses the stages. So a weight of the mean becomes zero, or stays as it was, only if that is so at all these nodes.
+    A node's own zeros reach its decoded reply. Where that is more than shortening its update, half of the ``voters`` must
+    vouch for it, as for padding. Pass none if no node may be Byzantine.
     """
 
-    def __init__(self, updates: Sequence[Update], request: RoundRequest) -> None:
+    def __init__(self, updates: Sequence[Update], request: RoundRequest, voters: Sequence[Update] = ()) -> None:
         self._updates = updates
         self._request = request
+        self._voters = voters
         self._pruned = {name for update in updates for name in update.zeros}
+        self._partly_trained = {name for update in updates for name in update.untouched}
         self._common: dict[str, Mask | None] = {}
+        self._untouched: dict[str, Padding] = {}
+        self._vouched: dict[str, set[int]] = {}
 
-    def in_mean(self, name: str, array: Tensor) -> Tensor:
-        """Put zeros into an array of the mean, in place, where all nodes have them."""
+    def in_mean(self, name: str, array: Tensor, before: Tensor) -> Tensor:
+        """In place, give an array of the mean the zeros of all nodes, and its values ``before`` where none has touched it."""
+        for axis, mask in self._common_untouched(name).items():
+            indices = torch.from_numpy(np.flatnonzero(mask))
+            array.index_copy_(axis, indices, before.index_select(axis, indices).to(array.dtype))
         common = self._common_zeros(name)
         return array if common is None else array.masked_fill_(torch.from_numpy(common), 0)
 
-    def in_reply(self, update: Update, name: str, array: Tensor) -> Tensor:
-        """Do the same for a node's decoded array, and also where the node has kept a zero that it was sent."""
-        if name in update.zeros:
-            sent = as_view(self._request.of(update.node_id).model[name])
-            array.masked_fill_(torch.from_numpy(read_zeros(update.zeros[name], sent) & (sent == 0)), 0)
-        return self.in_mean(name, array)
+    def in_reply(self, update: Update, name: str, array: Tensor, sent: Tensor) -> Tensor:
+        """Do the same for a node's decoded array, and give it the node's own zeros and padding."""
+        self.in_mean(name, array, sent)
+        if name in update.padding:
+            array.masked_fill_(torch.from_numpy(padded_entries(update.padding[name], tuple(array.shape))), 0)
+        if name in update.zeros or (name in self._pruned and not self._has_moved(update, name)):
+            mask = update.zeros.get(name, b"")
+            zeros = read_zeros(mask, as_view(sent))
+            if mask and self._voters and update.node_id not in self._vouched_nodes(name):
+                zeros &= as_view(sent) == 0
+            array.masked_fill_(torch.from_numpy(zeros), 0)
+        return array
+
+    def _vouched_nodes(self, name: str) -> set[int]:
+        """Return the nodes whose masks remove at most `PADDING_MARGIN` times the norm that half of the voters remove."""
+        if name not in self._vouched:
+            norms = {update.node_id: self._removed_norm(update, name) for update in self._voters}
+            limit = PADDING_MARGIN * sorted(norms.values())[len(norms) // 2]
+            self._vouched[name] = {node for node, norm in norms.items() if norm <= limit}
+        return self._vouched[name]
+
+    def _removed_norm(self, update: Update, name: str) -> float:
+        mask = update.zeros.get(name)
+        if not mask:
+            return 0.0
+        sent = as_numpy(self._request.of(update.node_id).model[name])
+        return array_norm(np.nan_to_num(sent[read_zeros(mask, sent)]))
+
+    def _common_untouched(self, name: str) -> Padding:
+        if name in self._partly_trained and name not in self._untouched:
+            movers = [update for update in self._updates if name in update.untouched or self._has_moved(update, name)]
+            masks = [update.untouched.get(name, {}) for update in movers]
+            axes = set(masks[0]).intersection(*masks)
+            self._untouched[name] = {axis: functools.reduce(np.logical_and, (each[axis] for each in masks)) for axis in axes}
+        return self._untouched.get(name, {})
 
     def _common_zeros(self, name: str) -> Mask | None:
         if name in self._pruned and name not in self._common:
@@ -65,5 +106,5 @@ class Zeros:
         """Whether a node has changed an array. If not, it has kept the zeros that it was sent, and sends no mask."""
         request = self._request.of(update.node_id)
         compressor = request.spans[0].compressor
-        number = [slot.name for slot in request.layout.compressed].index(name)
+        number = request.layout.numbers[name]
         return not isinstance(compressor, Arraywise) or bool(compressor.array_norms(update.payloads[0])[number])

@@ -114,7 +114,7 @@ class AcceptedUpdates:
             step = step_of(numbers[name]).reshape(sent.shape)
             if differences:
                 return step.to(sent.dtype)
-            return zeros.in_reply(update, name, torch.sub(sent.to(step.dtype), step, out=step)).to(sent.dtype)
+            return zeros.in_reply(update, name, torch.sub(sent.to(step.dtype), step, out=step), sent).to(sent.dtype)
 
         return read
 
@@ -154,6 +154,12 @@ class KeptUpdates(AcceptedUpdates):
     def _by_node(self) -> list[Update]:
         return [update for update in self.validated.accepted if update.node_id in self._kept]
 
+    @functools.cached_property
+    def zeros(self) -> Zeros:
+        """The zeros of the kept updates. All accepted ones vote, because attackers can be a majority of those that are kept."""
+        voters = [] if self.post_processor.trim == 0 else self.validated.accepted
+        return Zeros(self._by_node, self.expected, voters)
+
     @property
     def has_terms(self) -> bool:
         """Whether the step is a sum with a term for each update. If it is not, every reply carries the whole step."""
@@ -163,7 +169,7 @@ class KeptUpdates(AcceptedUpdates):
         """Yield the compressed arrays of the model after the defence's step, before `PostProcessor`. All reuse one buffer."""
         round_ = self.post_processor.round_
         arrays = stepped(self.post_processor.start, round_.layout, round_.spans, self.outcome.step, self.step_size, draft)
-        return ((name, self.zeros.in_mean(name, array)) for name, array in arrays)
+        return ((name, self.zeros.in_mean(name, array, self.post_processor.start[name])) for name, array in arrays)
 
     def mean(self) -> NextModel:
         """Return the next model: the current one minus the defence's aggregate. Raise `SkippedRound` if it overflows."""
