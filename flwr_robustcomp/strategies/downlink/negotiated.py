@@ -9,6 +9,7 @@ place of the arrays that it has. What a node has decides only how its own messag
 
 from __future__ import annotations
 
+import functools
 import math
 import operator
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -29,7 +30,7 @@ from flwr_robustcomp.compressors.arraywise.folding import sampled_places
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view, distance
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.packing.exact import is_decaying, same_values, size_beyond
+from flwr_robustcomp.compressors.packing.exact import is_decaying, moving_sums, same_values, size_beyond
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.kernels.library import each_array
 from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer
@@ -210,6 +211,14 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
     def _lossy(self, model: Mapping[str, Tensor], before: Replica, resting: Collection[str]) -> list[str]:
         """Return the names of the arrays that bear the noise of a compressed diff, except the ``resting`` ones."""
         return lossy_arrays(model, before, self.downlink.uncompressed, resting, self._bits, self._checksums.decaying)
+
+    def note_step(self, before: Mapping[str, Tensor], after: ArrayRecord) -> None:
+        """Remember the moving sums that a round's step reveals. In a diff, the last diff's noise would hide their decay."""
+        floating = {name: tuple(x.shape) for name, x in before.items() if x.is_floating_point() and name in after}
+        shapes = {name: shape for name, shape in floating.items() if tuple(after[name].shape) == shape}
+        values = functools.cache(lambda name: (as_view(before[name]), wire.npy.read_floats(after[name]).view))
+        known = self._checksums.decaying
+        self._note(decaying=(*known, *sorted(moving_sums(shapes, values, self._bits).difference(known))))
 
     def _note_decaying(self, model: Mapping[str, Tensor], before: Replica) -> None:
         """Remember the large arrays that are sent exactly, and whose entries decay into the noise.

@@ -208,7 +208,7 @@ class Server:
             result = RoundResult(skip.report, replies.validated, metrics=skip.metrics)
         self.metric_bound.log("aggregate_train")
         self._compare_variances(replies, result.arrays)
-        self.transport.settle(replies.validated)
+        self.transport.settle(replies.validated, result.arrays)
         return self._with_privacy(result)
 
     def _with_privacy(self, result: RoundResult) -> RoundResult:
