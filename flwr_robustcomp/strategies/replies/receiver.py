@@ -24,7 +24,7 @@ from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.exact import is_replaced, is_small_model, statistics_of
 from flwr_robustcomp.compressors.packing.layout import INTEGERS, Layout
-from flwr_robustcomp.compressors.packing.padding import Padding, padded_entries
+from flwr_robustcomp.compressors.packing.padding import PADDING_MARGIN, Padding, padded_entries
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import Update
@@ -132,6 +132,7 @@ class UpdateReceiver:
     _offers_padding = False  # likewise
     _offers_further_arrays = False
     _offers_zeros = False
+    _wants_every_zero = False
     _offers_integers = False
     names: Mapping[int, str] = {}  # for the log
 
@@ -173,6 +174,7 @@ class UpdateReceiver:
             wire.deflated.STYPE: self._offers_further_arrays,
             wire.exact.INTEGERS_FORMAT: self._offers_integers,
             wire.zeros.FORMAT: self._offers_zeros,
+            wire.zeros.EVERY_ZERO: self._wants_every_zero,
         }
         return ",".join([*formats, *(name for name, is_offered in offers.items() if is_offered)])
 
@@ -240,6 +242,7 @@ class UpdateReceiver:
         if self.packing.folds > 1 and choose_subspace is not None:
             self._subspace = choose_subspace(self._layout(common))
         self._offers_zeros = self._reads_whole_models and not (plan.private or plan.has_wrapper)
+        self._wants_every_zero = self._offers_zeros and plan.runs_own_code
         self._offers_integers = self._offers_zeros and plan.has_named_arrays and _is_small_and_integer(self._layout(common))
         if offer := self._offer(plan, has_choices=bool(choices)):
             contents = {id(message.content): message.content for message in sent}  # shared contents stay shared
@@ -381,7 +384,8 @@ class UpdateReceiver:
             for slot in slots:
                 x[slot.start : slot.stop] -= model[slot.name].reshape(-1)
             payload = q.with_exact(range(len(sizes))).compress(x.nan_to_num_())
-            updates[index] = replace(update, payloads=(payload,), zeros={})  # the masks refer to the model that was sent
+            # The masks refer to the model that was sent.
+            updates[index] = replace(update, payloads=(payload,), zeros={}, untouched={})
         self.model, validated.norms = self.model | {slot.name: torch.zeros_like(self.model[slot.name]) for slot in slots}, {}
         self._expected = replace(expected, model=self.model)
         return True
@@ -406,10 +410,6 @@ class UpdateReceiver:
 
 
 # -- zero padding --------------------------------------------------------------------------------------------------------
-
-
-_PADDING_MARGIN = 2.0
-"""Padding may remove this multiple of the norm that half of the nodes remove from the array."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -461,7 +461,7 @@ def _unvouched(updates: Sequence[Update], expected: RoundRequest, trim: int) -> 
     for name, norms in removed.items():
         ordered = sorted(norms.values(), reverse=True)
         for node, norm in norms.items():
-            if len(ordered) <= trim or norm > _PADDING_MARGIN * ordered[trim]:
+            if len(ordered) <= trim or norm > PADDING_MARGIN * ordered[trim]:
                 unvouched[node].append(name)
     return unvouched
 

@@ -299,6 +299,7 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
         wire.release.check_node(message.content)
         exact_names, tied = wire.exact.read(message.content, expected.layout)
         padding = wire.exact.read_padding(message.content, expected.layout, offered=expected.reads_padding)
+        untouched = wire.exact.read_untouched(message.content, expected.layout) if expected.reads_zeros else {}
         names = expected.names.union(exact_names.values())
         has_zeros = expected.reads_zeros and wire.zeros.is_listed(message.content)
         if has_zeros:
@@ -334,6 +335,7 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
     return Update(
         *(rest, node_id, payloads, buffers, norm, reported, delta, tuple(dropped), weight, exact, tied, key, padding),
         zeros=zeros,
+        untouched=untouched,
         model_bytes=sum(map(len, wire.npy.each_stored(size.array_records[key]))),
         deflated=deflated,
         choice=choice,
