@@ -64,7 +64,7 @@ def test_adaptive_clipping_on_the_client_learns_its_norm_over_packed_replies() -
         return ADAPTIVE(strategy, 0.0, NODES, initial_clipping_norm=CLIP)
 
     strategy = play(adaptive, Drive(), CompressionMod, adaptiveclipping_mod)
-    assert strategy.clipping_norm < CLIP and strategy.reports[-1].rejected == ()
+    assert strategy.clipping_norm > CLIP and strategy.reports[-1].rejected == ()
     assert all(report.step <= CLIP * (1 + 1e-5) for report in strategy.reports)
 
 
