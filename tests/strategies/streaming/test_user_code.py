@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
-from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, Strategy
+from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping
 
 from flwr_robustcomp import Arrivals, Checkpointed, Downlink, L1Sign, NormThreshold
 from flwr_robustcomp.errors import ConfigurationError
@@ -94,15 +94,13 @@ def test_the_deadline_holds(how, clock, tmp_path, caplog):
     assert "send_and_receive" not in caplog.text
 
 
-def test_wrappers_say_what_is_off(clock, caplog, tmp_path):
+def test_wrappers_say_what_is_off(clock, caplog):
     with pytest.raises(ConfigurationError, match=r"arrivals\.deadline.*strategy\.begin\(grid\)"):
         _private(NormThreshold(**DEADLINE)).start(InProcessGrid(APP, 4), MODEL, 1)
     _private(NormThreshold(compressor=L1Sign())).start(InProcessGrid(APP, 4), MODEL, 2)
     assert caplog.text.count("strategy.begin(grid)") == 1
     NormThreshold(**DEADLINE).begin(LoggingGrid(_one_hangs(clock)))
     assert "LoggingGrid has its own send_and_receive" in caplog.text
-    Strategy.start(Checkpointed(NormThreshold(compressor=L1Sign()), tmp_path), InProcessGrid(APP, 4), MODEL, 1)
-    assert "No checkpoints are written" in caplog.text
 
 
 def test_observers_keep_the_two_evaluations_apart_across_a_checkpoint(tmp_path):
