@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import os
 import sys
@@ -106,9 +107,10 @@ def test_a_message_starts_when_it_is_downloaded_and_the_template_is_ready(monkey
     state.store_run(loop.Run.create_empty(1))
 
     tasks = []
+    space = {"space_id": None} if "space_id" in inspect.signature(state.create_task).parameters else {}
 
     def receive(run_id):
-        tasks.append(state.create_task(task_type=loop.TaskType.CLIENT_APP, run_id=1, fab_hash="hash"))
+        tasks.append(state.create_task(task_type=loop.TaskType.CLIENT_APP, run_id=1, fab_hash="hash", **space))
         assert state.claim_task(tasks[-1]) is None
         return run_id
 

@@ -63,7 +63,10 @@ def _app(folder: Path, settings: str, client: str = "slow:app", server: str = "s
 @pytest.mark.parametrize("flower", FLOWERS)
 def test_a_subclass_trains_asynchronously_with_one_attacker(federation, tmp_path, flower):
     deployment, nodes, ids, gate = federation
-    app = _app(tmp_path, f"robustcomp.strategy.trim = 1\n{ASYNCHRONOUS}", "own_strategy:client", "own_strategy:server")
+    waiver = "robustcomp.arrivals.require_download_limits = false" if flower == "renamed" else ""
+    app = _app(
+        tmp_path, f"robustcomp.strategy.trim = 1\n{ASYNCHRONOUS}\n{waiver}", "own_strategy:client", "own_strategy:server"
+    )
     (app / "quickstart" / "__init__.py").write_text(FLOWERS[flower], encoding="utf-8")
     pauses = Pauses(app, (1, 2, 3))
     gate.touch()

@@ -329,7 +329,7 @@ class _OldGrid(AvailableClients):
 
 def _check_arrivals(arrivals: Arrivals) -> None:
     """Refuse what would have no effect. The old API's server collects the replies itself, and waits for all."""
-    for name in ("deadline", "surplus", "late", "asynchronous", "straggler_factor"):
+    for name in ("deadline", "surplus", "late", "asynchronous", "straggler_factor", "require_download_limits"):
         value = getattr(arrivals, name)
         allowed = "left out with the old API, where ServerConfig(round_timeout=...) ends a round"
         require(value in (None, getattr(Arrivals, name)), f"arrivals.{name}", value, allowed)

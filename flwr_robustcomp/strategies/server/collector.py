@@ -19,7 +19,8 @@ from flwr_robustcomp.strategies.flower.private import PRIVATE
 from flwr_robustcomp.strategies.replies.evaluation import EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals, Pace
-from flwr_robustcomp.strategies.streaming.grid import GridStream, Link, kind_of
+from flwr_robustcomp.strategies.streaming.downloads import kind_of
+from flwr_robustcomp.strategies.streaming.grid import GridStream, Link
 from flwr_robustcomp.strategies.streaming.run_grid import RunGrid
 from flwr_robustcomp.wire.flower import LOG, Metadata
 from flwr_robustcomp.wire.flower.callers import callers
@@ -198,7 +199,7 @@ class Collector:
         if now.kind and self._asked and not now.streams and self._streams and not self.bypassed:
             self.bypassed = True
             LOG.warning(
-                "Deadlines, the straggler cut-off and download limits are off, because the round's messages were not sent on "
+                "Deadlines and the straggler cut-off are off, because the round's messages were not sent on "
                 "the Grid from strategy.begin(grid), which start is given"
             )
         return self._transport.downlink_encoder.collect(replies)

@@ -31,6 +31,7 @@ from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.collector import Collected, Collector, Reader
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.strategies.streaming.downloads import LimitedPulls, limited_pulls
 from flwr_robustcomp.strategies.streaming.grid import Link
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.flower import LOG, check_internals
@@ -49,6 +50,7 @@ class Transport:
     """The server's communication: it samples nodes, compresses the model, waits for the replies, and validates them."""
 
     _collector: Collector | None = None  # of the current run
+    _limited: LimitedPulls | None = None  # likewise
 
     def __init__(
         self,
@@ -86,7 +88,7 @@ class Transport:
 
     def __getstate__(self) -> dict[str, Any]:
         """Exclude the attributes that are tied to the current run's Grid from pickling."""
-        return {name: value for name, value in vars(self).items() if name != "_collector"}
+        return {name: value for name, value in vars(self).items() if name not in ("_collector", "_limited")}
 
     def begin(self, grid: Grid, timeout: float | None, *, whole: bool | None, reader: Reader) -> Grid:
         """Return a Grid that enforces reply deadlines and download limits; see `PackedStrategy.begin` for the options."""
@@ -121,7 +123,7 @@ class Transport:
         remedy += f", where strategy is the {strategy}"
         if wrapper is not None and self.arrivals.cuts:
             raise ConfigurationError(f"arrivals.deadline and arrivals.surplus cannot apply, because {remedy}")
-        LOG.warning("Deadlines, the straggler cut-off and download limits are off, because %s", remedy)
+        LOG.warning("Deadlines and the straggler cut-off are off, because %s", remedy)
 
     def check_private(self, private: bool) -> None:
         """Raise for asynchronous rounds under differential privacy."""
@@ -150,7 +152,7 @@ class Transport:
             messages = self.history.nodes.exclusion.admitted(messages)
         messages = self.receiver.ask(plan.number, arrays, messages, plan, functools.partial(bits.offer, plan))
         self.history.monitor.enter_round(plan, lossy=is_lossy(self.receiver.expected, self.downlink_encoder.downlink))
-        self._expect("train", lambda: max(plan.quorum, self.history.sampling.fewest(len(messages))))
+        self._expect("train", grid, lambda: max(plan.quorum, self.history.sampling.fewest(len(messages))))
         if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
             self.history.releases.ask(messages, config_key, first=not self.history.reports)
         return self.pack(plan, bits, arrays, messages, grid)
@@ -161,6 +163,7 @@ class Transport:
         """Like `ask_to_train`, for messages that replace those of the same round."""
         messages = self.receiver.ask(plan.number, arrays, messages, plan, functools.partial(bits.offer, plan))
         self.history.releases.sent(messages)
+        self._limit_downloads("train", grid)
         return self.pack(plan, bits, arrays, messages, grid)
 
     def sample_evaluators(
@@ -180,7 +183,7 @@ class Transport:
         self.evaluation.names = self.history.ledger.names
         attackers = max(map(budget.expected, trims), default=0)
         asked = self.evaluation.ask(sampled, attackers, self.receiver.models_per_reply)
-        self._expect("evaluate", lambda: max((len(asked) + 1) // 2, self.evaluation.needed))
+        self._expect("evaluate", grid, lambda: max((len(asked) + 1) // 2, self.evaluation.needed))
         return asked
 
     def pack(
@@ -197,7 +200,14 @@ class Transport:
             folded=bits.downlink,
         )
 
-    def _expect(self, kind: str, needed: Callable[[], int]) -> None:
+    def _limit_downloads(self, kind: str, grid: Grid) -> None:
+        self._limited = limited_pulls(grid, is_waived=not self.arrivals.require_download_limits)
+        if self._limited is not None:
+            self._limited.kind = kind
+            self._limited.limit = self.receiver.largest_reply()
+
+    def _expect(self, kind: str, grid: Grid, needed: Callable[[], int]) -> None:
+        self._limit_downloads(kind, grid)
         if self._collector is not None:
             self._collector.expect(kind, needed)
 
@@ -273,6 +283,8 @@ class Transport:
 
     def close_stream(self) -> Collected:
         """Go on without the replies that have not come."""
+        if self._limited is not None:
+            self._limited.kind = ""
         if self._collector is None:
             return Collected()
         return self._collector.close()

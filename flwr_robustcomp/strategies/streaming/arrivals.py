@@ -46,6 +46,8 @@ class Arrivals:
     asynchronous : bool
         Whether rounds go at the pace of the faster half of the nodes. A slower node's latest update stands in for it, for at
         most 32 rounds.
+    require_download_limits : bool
+        Whether to refuse a deployment on a Flower so new that replies would be downloaded without a size limit.
 
     Notes
     -----
@@ -71,6 +73,7 @@ class Arrivals:
     late: LateReplies = "drop"
     memory_limit: float | None = None
     asynchronous: bool = False
+    require_download_limits: bool = True
 
     def __post_init__(self) -> None:
         factor, deadline, surplus, limit = self.straggler_factor, self.deadline, self.surplus, self.memory_limit
@@ -82,7 +85,8 @@ class Arrivals:
         require(spare, "arrivals.surplus", surplus, "a count from 0, or a share in [0, 0.5)")
         require(self.late in get_args(LateReplies), "arrivals.late", self.late, f"one of {', '.join(get_args(LateReplies))}")
         require(limit is None or (is_number(limit) and limit >= 0), "arrivals.memory_limit", limit, "gigabytes from 0, or None")
-        require(isinstance(self.asynchronous, bool), "arrivals.asynchronous", self.asynchronous, "true or false")
+        for name in ("asynchronous", "require_download_limits"):
+            require(isinstance(getattr(self, name), bool), f"arrivals.{name}", getattr(self, name), "true or false")
 
     @property
     def staleness_limit(self) -> int:

@@ -6,7 +6,6 @@ import contextlib
 import math
 import time
 import uuid
-import weakref
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,24 +16,20 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals, Pace
+from flwr_robustcomp.strategies.streaming.downloads import Downloads, kind_of
 from flwr_robustcomp.strategies.streaming.outages import RESTART_TIME, Outages
 from flwr_robustcomp.strategies.streaming.stream import Stream
 from flwr_robustcomp.wire.bundle import has_bundles, unbundled
 from flwr_robustcomp.wire.flower import LOG, Metadata, envelope
 from flwr_robustcomp.wire.flower.announced import (
-    Announced,
     DownloadLimit,
-    announced,
-    attributed,
     make_id_secret,
     offline_reply,
-    withdraw,
 )
-from flwr_robustcomp.wire.flower.callers import flowers_loop
 from flwr_robustcomp.wire.flower.grids import grids_in, is_local, is_simulated, online_since
 from flwr_robustcomp.wire.flower.stopping import ending_if_stopped
 
-__all__ = ["TICKET", "Downloads", "GridStream", "Link", "Overdue", "ensure_id", "kind_of"]
+__all__ = ["TICKET", "GridStream", "Link", "Overdue", "ensure_id", "kind_of"]
 
 TICKET = "robustcomp-"
 """Prefix of the id of a message that the Grid has not taken, such as one that is held for a busy node."""
@@ -172,11 +167,6 @@ class Overdue:
         return came
 
 
-def kind_of(request: Metadata) -> str:
-    """Return a message's type without its action, such as ``"train"``."""
-    return request.message_type.partition(".")[0]
-
-
 def ensure_id(message: Message) -> str:
     """Return a message's id. One that the Grid has not taken gets a ticket, in place."""
     return message.metadata.message_id or envelope(message, TICKET + uuid.uuid4().hex).message_id
@@ -185,103 +175,6 @@ def ensure_id(message: Message) -> str:
 def _is_of_the_node(reply: Message) -> bool:
     """Whether a reply comes from the node, rather than being the SuperLink's error for an unavailable node or reply."""
     return not (reply.has_error() and reply.error.code in UNAVAILABLE)
-
-
-_AT_ONCE = 512
-"""Batch size for pulling replies from a Grid without a SuperLink; it bounds the number of messages in memory."""
-
-_LONG = 10.0
-"""Seconds to wait for one reply's download before it continues in the background."""
-
-
-class Downloads:
-    """Downloads a Grid's replies one at a time, without blocking on incomplete uploads.
-
-    ``largest`` returns the current size limit of a reply. ``requests`` counts the network requests of the last `pull`: one per
-    node for a SuperLink, and one per batch for other Grids.
-    """
-
-    def __init__(self, grid: Grid, largest: Callable[[], DownloadLimit] = DownloadLimit) -> None:
-        self._grid = grid
-        self.largest = largest
-        self.requests = 0
-        self._guarded = True
-        self._slow: dict[int, Announced] = {}
-        self._long: set[int] = set()  # nodes with a slow download; their later downloads never block
-        weakref.finalize(self, _drop, self._slow)  # cancel pending downloads once the run's Grid is freed
-
-    def pull(self, requests: Mapping[str, Metadata]) -> Iterator[list[Message]]:
-        """Yield the available replies to ``requests``, which are keyed by message id.
-
-        A slow download goes on in the background, and a later call yields it. A node's newer reply cancels its pending one.
-        """
-        under_way = {download.request.message_id for download in self._slow.values()}
-        left = {key: request for key, request in requests.items() if key not in under_way}
-        replies = announced(self._grid, left, self.largest()) if self._guarded else None
-        if replies is None:
-            self._guarded = False  # so that its warning appears once
-            yield from self._pull_unguarded(left)
-            return
-        self.requests = len({request.dst_node_id for request in left.values()})
-        for reply in replies:
-            if (came := reply if isinstance(reply, Message) else self._wait(reply)) is not None:
-                yield [came]
-        for node, slow in list(self._slow.items()):
-            if (came := slow.message()) is not None:
-                del self._slow[node]
-                yield [came]
-
-    def give_up(self, request: Metadata) -> bool:
-        """Withdraw a request, and stop waiting for its reply's upload; return False if that is complete."""
-        slow = self._slow.get(request.dst_node_id)
-        if slow is not None and slow.request is request:
-            if not slow.wait(0.0):
-                return False
-            self._slow.pop(request.dst_node_id).drop()
-        withdraw(self._grid, request)
-        return True
-
-    def _pull_unguarded(self, requests: Mapping[str, Metadata]) -> Iterator[list[Message]]:
-        """Yield what the public Grid has. From Flower 1.43 on, also answer for offline nodes, as Flower's loop would."""
-        offline = {}
-        if requests and flowers_loop() is not None and not is_simulated(self._grid):
-            online = set(self._grid.get_node_ids())  # asked first, so that a node's last reply is found
-            offline = {key: request for key, request in requests.items() if request.dst_node_id not in online}
-        ids = list(requests)
-        self.requests = -(-len(ids) // _AT_ONCE)
-        for start in range(0, len(ids), _AT_ONCE):
-            replies = list(self._grid.pull_messages(ids[start : start + _AT_ONCE]))
-            if not is_local(self._grid):
-                replies = _first_replies(replies, requests)
-            for reply in replies:
-                offline.pop(reply.metadata.reply_to_message_id, None)
-            yield replies
-        if offline:
-            yield list(map(offline_reply, filter(self.give_up, offline.values())))
-
-    def _wait(self, reply: Announced) -> Message | None:
-        """Wait briefly for a reply to download, and return it. If it is unfinished, return None and let it continue."""
-        node = reply.request.dst_node_id
-        if not reply.wait(0.0 if node in self._long else _LONG):
-            self._long.add(node)
-        if (came := reply.message()) is None:
-            if node in self._slow:
-                self._slow[node].drop()
-            self._slow[node] = reply
-        return came
-
-
-def _first_replies(replies: Iterable[Message], requests: Mapping[str, Metadata]) -> list[Message]:
-    """Return the first reply to each of these requests, as that of the node that was asked. No other node knows its id."""
-    first: dict[str, Message] = {}
-    for reply in replies:
-        first.setdefault(reply.metadata.reply_to_message_id, reply)
-    return [attributed(reply, requests[key]) for key, reply in first.items() if key in requests]
-
-
-def _drop(replies: dict[int, Announced]) -> None:
-    for reply in replies.values():
-        reply.drop()
 
 
 _SHORTEST, _LONGEST, _SHARE = 0.05, 3.0, 0.05
@@ -329,7 +222,7 @@ class Link:
         require(self.streams or not arrivals.asynchronous, "arrivals.asynchronous", True, allowed)
         if not self.streams and (arrivals.surplus or not any(map(is_simulated, grids_in(grid)))):
             LOG.warning(
-                "%s has its own send_and_receive: download limits, arrivals.straggler_factor and arrivals.surplus are off, "
+                "%s has its own send_and_receive: arrivals.straggler_factor and arrivals.surplus are off, "
                 "and a deadline is passed as its timeout. If it wraps a Grid, wrap strategy.begin(grid) instead",
                 type(grid).__name__,
             )
@@ -436,6 +329,7 @@ class GridStream(Stream):
                 make_id_secret(message)
         with ending_if_stopped():
             ids = list(self._grid.push_messages(self._bundle(messages))) if messages else []
+        self._downloads.take_over(ids)
         if len(ids) != len(messages):  # some were left out, and the others have their ids
             by_id = {message.metadata.message_id: message for message in messages}
             messages = [by_id[key] for key in ids]

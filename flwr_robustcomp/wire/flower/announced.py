@@ -8,8 +8,8 @@ Only two fields of an announcement are trusted: the sender, whom the SuperLink h
 which is a hash. The SuperNode controls everything else, such as the object tree and the sender named in the reply. From Flower
 1.43 on, any node can send any number of replies to a request. Only the first reply of the node that was asked is downloaded.
 
-All of this rests on private names of Flower, so it is first tried on a sample reply. If that fails, the public Grid downloads
-the replies. No node has a part in that trial, so none can switch the limits off.
+All of this rests on private names of Flower, so it is first tried on a sample reply. If that fails, the run is refused, or
+the public Grid downloads the replies. No node has a part in that trial, so none can switch the limits off.
 
 The public Grid does not tell who sent a reply. There the request's id proves the sender: it is a secret (`make_id_secret`) that
 only the node that was asked receives.
@@ -36,10 +36,20 @@ from flwr_robustcomp.errors import in_words
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.wire.flower import LOG, REPLY_UNAVAILABLE, SERVER_NODE_ID, error_reply, reply_to, warn_renamed
 from flwr_robustcomp.wire.flower.callers import flowers_loop
-from flwr_robustcomp.wire.flower.grids import grids_in, is_flowers, is_local
+from flwr_robustcomp.wire.flower.grids import grids_in, has_superlink, is_flowers, is_local
 from flwr_robustcomp.wire.flower.stopping import ending_if_stopped
 
-__all__ = ["Announced", "DownloadLimit", "announced", "attributed", "is_queued", "make_id_secret", "offline_reply", "withdraw"]
+__all__ = [
+    "Announced",
+    "DownloadLimit",
+    "announced",
+    "attributed",
+    "is_queued",
+    "make_id_secret",
+    "obstacle_to_limits",
+    "offline_reply",
+    "withdraw",
+]
 
 _CLIENTS = ("_client", "_grpc_stub")
 """The Grid attribute that holds the SuperLink client: its name from Flower 1.33 on, and its earlier name."""
@@ -255,13 +265,24 @@ def announced(grid: Grid, requests: Mapping[str, Metadata], most: DownloadLimit)
     if is_local(grid):
         return None
     if not is_flowers(grid):
-        LOG.warning("Download limits are off behind %s: %s. Wrap strategy.begin(grid) instead", type(grid).__name__, _UNGUARDED)
+        if not has_superlink(grid):  # otherwise the Grid inside keeps the limits
+            LOG.warning("%s has no Grid of Flower's in an attribute: %s", type(grid).__name__, _UNGUARDED)
         return None
     if not requests:  # the Grid may not have connected yet
         return iter(())
-    if (inbox := vars(grid).get("_robustcomp_inbox")) is None:
-        inbox = vars(grid)["_robustcomp_inbox"] = _Inbox(grid)
-    return inbox.poll(grid, requests, most)
+    return _inbox_of(grid).poll(grid, requests, most)
+
+
+def obstacle_to_limits(grid: Grid) -> str | None:
+    """Return the change in Flower that keeps a connected Grid's downloads from being limited; None if they can be."""
+    return _inbox_of(grid).obstacle
+
+
+def _inbox_of(grid: Grid) -> _Inbox:
+    if "_robustcomp_inbox" not in vars(grid):
+        vars(grid)["_robustcomp_inbox"] = _Inbox(grid)
+    inbox: _Inbox = vars(grid)["_robustcomp_inbox"]
+    return inbox
 
 
 class _Inbox:
@@ -269,12 +290,12 @@ class _Inbox:
 
     def __init__(self, grid: Grid) -> None:
         self._answered: WeakValueDictionary[str, Metadata] = WeakValueDictionary()
-        self._guarded = True
+        self.obstacle: str | None = None
         try:
             _try_sample(grid)
         except Exception as error:  # noqa: BLE001 - a change in Flower can raise anything
-            self._guarded = False
-            warn_renamed(f"the internals of {type(grid).__name__} ({error})", _UNGUARDED)
+            self.obstacle = f"the internals of {type(grid).__name__} ({error})"
+            warn_renamed(self.obstacle, _UNGUARDED)
 
     def poll(self, grid: Grid, requests: Mapping[str, Metadata], most: DownloadLimit) -> Iterator[Announced | Message]:
         """Yield what `announced` does. Each node is queried separately, so a failure loses only its replies."""
@@ -287,7 +308,7 @@ class _Inbox:
         for node, asked in of_node.items():
             try:
                 with ending_if_stopped():
-                    listed = _announcements(grid, _client(grid), [*asked]) if self._guarded else grid.pull_messages([*asked])
+                    listed = grid.pull_messages([*asked]) if self.obstacle else _announcements(grid, _client(grid), [*asked])
                 replies = [reply for reply in listed if self._admit(reply.metadata, asked)]
             except Exception as error:  # noqa: BLE001 - whatever a node sends, it costs its own replies only
                 yield from [_lost(error, request) for request in asked.values()]
@@ -298,7 +319,7 @@ class _Inbox:
                     yield offline_reply(request)
             for reply in replies:
                 request = asked[reply.metadata.reply_to_message_id]
-                if self._guarded:
+                if self.obstacle is None:
                     yield Announced(grid, _client(grid), reply.metadata.message_id, request, most, pause)
                 else:
                     yield attributed(reply, request)
@@ -324,7 +345,7 @@ def _announcements(grid: Grid, client: Any, ids: list[str]) -> list[Any]:
     """Ask ``client`` which replies to these requests are ready. A copy of the Grid builds the query, whose form varies."""
     asking, question = copied(grid), _Question(client)
     vars(asking).update(dict.fromkeys(_CLIENTS, question))
-    list(asking.pull_messages(ids))
+    list(type(grid).pull_messages(asking, ids))
     return list(question.answer.messages_list)
 
 

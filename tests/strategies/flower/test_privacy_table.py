@@ -285,6 +285,7 @@ UNLISTED = [
     "roster = '{partition-0 = {trusted = true}}'",
     "policy.rejected_spend_trim = true",
     "arrivals.asynchronous = true",
+    "arrivals.require_download_limits = false",
     "stages",
 ]
 

@@ -11,7 +11,6 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from flwr_robustcomp import Arrivals, Decompressed, L1Sign, NormThreshold, configured_strategy
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.streaming import grid as streaming
 from tests.strategies.streaming.slow_grid import SlowGrid
 from tests.strategies.streaming.timed_federation import (
     ASYNCHRONOUS,
@@ -69,7 +68,9 @@ def polling_start(clock):
 @pytest.mark.parametrize("timeout", [5, 3600])
 def test_a_polling_start_keeps_the_deadline_its_own_timeout_and_the_download_limit(whose, timeout, clock, monkeypatch):
     limits, options = [], {"compressor": L1Sign(), "arrivals": Arrivals(deadline=20.0)}
-    monkeypatch.setattr(streaming, "announced", lambda grid, requests, most: limits.append(most.total))
+    monkeypatch.setattr(
+        "flwr_robustcomp.strategies.streaming.downloads.announced", lambda grid, requests, most: limits.append(most.total)
+    )
     if whose == "flower's":
         monkeypatch.setattr(Strategy, "start", polling_start(clock))
         strategy = NormThreshold(**options)
@@ -111,4 +112,4 @@ def test_a_loop_that_goes_round_the_runs_grid_is_told(caplog):
     run = federation(ASYNCHRONOUS, lambda _, messages: run.inner.send_and_receive(messages))
     with pytest.raises(ConfigurationError, match=r"arrivals\.asynchronous"):
         run.rounds(2)
-    assert caplog.text.count("download limits are off") == 1
+    assert caplog.text.count("straggler cut-off are off") == 1

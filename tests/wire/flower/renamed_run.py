@@ -47,7 +47,8 @@ def _train() -> list[float]:
 
     vars(grid := link.grid()).update(push_messages=push, get_node_ids=lambda: NODES)
     model = ArrayRecord({name: torch.linspace(-1, 1, 2048) for name in "abc"})
-    strategy = configured_strategy(FedAvg(min_train_nodes=len(NODES), fraction_evaluate=0.4), {"seed": 0})
+    config = {"seed": 0, "robustcomp.arrivals.require_download_limits": False}
+    strategy = configured_strategy(FedAvg(min_train_nodes=len(NODES), fraction_evaluate=0.4), config)
     return [float(array.std()) for array in strategy.start(grid, model, 3, timeout=20).arrays.to_numpy_ndarrays()]
 
 

@@ -18,7 +18,8 @@ from flwr.supercore.inflatable.inflatable_utils import pull_objects
 
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Arrivals
-from flwr_robustcomp.strategies.streaming.grid import Downloads, GridStream, Link, Overdue
+from flwr_robustcomp.strategies.streaming.downloads import Downloads
+from flwr_robustcomp.strategies.streaming.grid import GridStream, Link, Overdue
 from flwr_robustcomp.wire.flower import Metadata, assume_identity, envelope, with_sender
 from flwr_robustcomp.wire.flower import announced as downloading
 from flwr_robustcomp.wire.flower.announced import DownloadLimit, announced
@@ -215,7 +216,7 @@ def test_a_node_whose_download_takes_long_holds_up_one_round(link: Superlink, mo
     downloads = Downloads(link.grid())
     link.open.clear()
     for round_, longest in enumerate((0.1, 30.0)):
-        monkeypatch.setattr("flwr_robustcomp.strategies.streaming.grid._LONG", longest)
+        monkeypatch.setattr("flwr_robustcomp.strategies.streaming.downloads._LONG", longest)
         requests = _ask(1, f"round {round_}")
         link.announce(_reply(requests[f"round {round_}-1"]))
         late = threading.Timer(25.0, link.open.set)  # who waits has a reply
@@ -259,11 +260,14 @@ def test_looks_are_further_apart_where_each_node_is_asked_about(link: Superlink)
             assert downloads.requests == requests
 
 
-def test_downloads_behind_a_wrapper_say_once_that_their_limits_are_off(link, caplog):
-    requests, downloads = _ask(1), Downloads(PassingGrid(link.grid()))
+def test_a_grid_that_hides_flowers_says_once_that_its_limits_are_off(link, caplog):
+    class Hiding(PassingGrid):
+        __slots__ = ("_grid",)
+
+    requests, downloads = _ask(1), Downloads(Hiding(link.grid()))
     link.announce(_reply(requests["request-1"]))
     assert [len(burst) for _ in range(2) for burst in downloads.pull(_metadata(requests))] == [1, 0]
-    assert caplog.text.count("Download limits are off behind PassingGrid") == 1
+    assert caplog.text.count("without a size limit") == 1
 
 
 @pytest.mark.usefixtures("either_way")
