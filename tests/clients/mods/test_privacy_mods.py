@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import pytest
@@ -64,8 +65,9 @@ def test_adaptive_clipping_on_the_client_learns_its_norm_over_packed_replies() -
         return ADAPTIVE(strategy, 0.0, NODES, initial_clipping_norm=CLIP)
 
     strategy = play(adaptive, Drive(), CompressionMod, adaptiveclipping_mod)
-    assert strategy.clipping_norm > CLIP and strategy.reports[-1].rejected == ()
-    assert all(report.step <= CLIP * (1 + 1e-5) for report in strategy.reports)
+    norms = [CLIP * math.exp(0.1 * rounds) for rounds in range(len(strategy.reports) + 1)]  # every update is clipped
+    assert strategy.clipping_norm == pytest.approx(norms[-1]) and strategy.reports[-1].rejected == ()
+    assert all(report.step <= norm * (1 + 1e-5) for report, norm in zip(strategy.reports, norms[:-1], strict=True))
 
 
 def test_an_estimate_of_each_node_is_no_hindrance_to_flowers_clipping() -> None:
