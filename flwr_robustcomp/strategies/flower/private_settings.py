@@ -33,7 +33,7 @@ _FREE = {
     *("trim", "norm", "norm_order", "weight_required"),
     # These decide who replies, and whether the round or the run goes on.
     *("quorum", "patience", "quarantine_after", "quarantine_rounds", "models_per_reply", "keep_best", "stop_after"),
-    *("straggler_factor", "deadline", "surplus", "memory_limit", "on_round"),
+    *("straggler_factor", "deadline", "surplus", "memory_limit", "require_download_limits", "on_round"),
     # These are checked part by part, or by `check_wrapped`.
     *("strategy", "policy", "arrivals", "downlink"),
 }

@@ -269,6 +269,7 @@ NAMED = {
     "arrivals.surplus": {"arrivals.surplus": 0.1},
     "arrivals.straggler_factor": {"arrivals.straggler_factor": 20.0},
     "arrivals.memory_limit": {"arrivals.memory_limit": 1.0},
+    "arrivals.require_download_limits": {"arrivals.require_download_limits": False},
     "roster": {"strategy.roster": '{partition-0 = {name = "a"}}'},
     "root": {"root": lambda server_round, arrays: arrays},
 }
@@ -285,7 +286,6 @@ UNLISTED = [
     "roster = '{partition-0 = {trusted = true}}'",
     "policy.rejected_spend_trim = true",
     "arrivals.asynchronous = true",
-    "arrivals.require_download_limits = false",
     "stages",
 ]
 
