@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -238,7 +238,9 @@ def _read_kept(content: RecordDict) -> Received | None:
 def _read_quantised(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
     if not header.version:
         return Received(header.key, _unpacked(arrays), held, {})  # keep the old replica: a later message may build on it
-    return _decode_once(header, lambda: _verify(arrays_after([arrays], Replica.empty()), header))
+    if held.version < header.base:
+        raise WireError(f"the message builds on version {header.base} or a later one, this node holds {held}")
+    return _decode_once(header, lambda: _verify(_changed([arrays], state, held if header.base else NOTHING), header))
 
 
 def _unpacked(arrays: ArrayRecord) -> ArrayRecord:
@@ -255,14 +257,19 @@ def _read_replica(header: Header, arrays: ArrayRecord, held: Held, state: Record
 
     def decoded() -> Iterator[Replica]:
         changes = [] if is_current else read_changes(arrays, header)[held.version - header.base if ahead else 0 :]
-        if not (header.base or ahead):
-            yield from arrays_after(changes, Replica.empty())
-            return
-        for part in arrays_after(changes, _replica_in(state, held)):
-            yield part
-            release_pages(array_records(state)[ARRAYS])
+        return _changed(changes, state, held if header.base or ahead else NOTHING)
 
     return _decode_once(header, lambda: _verify(decoded(), header))
+
+
+def _changed(changes: Sequence[Mapping[str, Array]], state: RecordDict, base: Held) -> Iterator[Replica]:
+    """Yield the parts of the model that ``changes`` make of the node's replica, or of none if ``base`` is `NOTHING`."""
+    if not base.version:
+        yield from arrays_after(changes, Replica.empty())
+        return
+    for part in arrays_after(changes, _replica_in(state, base)):
+        yield part
+        release_pages(array_records(state)[ARRAYS])
 
 
 def _read_snapshot(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:

@@ -7,19 +7,25 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
+import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.coding.values import values_in_bytes
 from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES
 from flwr_robustcomp.migrations.payloads import ARRAYWISE_2, upgraded_arraywise
-from flwr_robustcomp.wire.downlink.replica import fingerprint
+from flwr_robustcomp.wire.downlink.records import change_record, read_snapshot, snapshot_record
+from flwr_robustcomp.wire.downlink.replica import Replaced, Replica, fingerprint
+from flwr_robustcomp.wire.rounded import as_rows, nearest
 
 __all__ = ["upgrade_transport"]
 
 _NODES = "robustcomp.downlink.nodes"
 _CHECKSUMS = "robustcomp.downlink.checksums"
 _CHANGES = "robustcomp.downlink.changes"
+_REPLICA = "robustcomp.downlink.replica"
+_VERSION = "robustcomp.downlink.version"
 _BITS = "robustcomp.bits"
 _UPDATES = "robustcomp.stage.comparison.updates"
 
@@ -40,6 +46,8 @@ def upgrade_transport(records: Mapping[str, RecordDict], settings: object) -> No
         state[_BITS] = _upgraded_bits(configs[_BITS])
     if _has_version_2(state, _CHANGES):
         state[_CHANGES] = _upgraded_arrays(state.array_records[_CHANGES], ())
+    if _CHECKSUMS in state and state[_CHECKSUMS]["format"] == 2:
+        _upgrade_replica(state, model)
     if _has_version_2(state, _UPDATES):
         uncompressed = cast("Mapping[str, Any]", settings).get("uncompressed", ())
         layout = Layout.of(wire.shared_tensors(model), tuple(uncompressed))
@@ -71,6 +79,45 @@ def _upgraded_checksums(record: ConfigRecord, model: ArrayRecord) -> ConfigRecor
     if any(each < 2**32 for each in hashes):
         fields["arrays"] = _fingerprints(hashes, model)
     return ConfigRecord(fields)
+
+
+def _upgrade_replica(state: RecordDict, model: ArrayRecord) -> None:
+    """Convert the default downlink's state of releases up to 1.0.0, whose whole model rounded frozen rows too.
+
+    One more change gives these rows their bits back. ``frozen`` and ``frozen_rounded`` planned that for whole arrays.
+    """
+    fields: dict[str, Any] = {**state[_CHECKSUMS], "format": 3}
+    fields.pop("frozen", None)
+    fields.pop("frozen_rounded", None)
+    if _VERSION in state:
+        known: dict[str, Any] = {"dtypes": [], **state[_VERSION]}
+        replica = read_snapshot(state.array_records[_REPLICA], known["version"], known["dtypes"])
+        if fields.get("rounded_at") and (change := _unrounding(replica, model)):
+            replica = replica.after(change)
+            state[_REPLICA] = snapshot_record(replica)
+            state.array_records[_CHANGES].update(change_record(change, replica.version))
+            known["version"] = replica.version
+            known["known"] = [*known["known"], replica.version]
+            known["digests"] = [*known["digests"], replica.fast_digest]
+            state[_VERSION] = ConfigRecord(known)
+        fields["changed_at"] = [replica.version] * len(replica.values)
+    state[_CHECKSUMS] = ConfigRecord(fields)
+
+
+def _unrounding(replica: Replica, model: ArrayRecord) -> dict[str, Replaced]:
+    """Return the change that restores the rows which a replica holds as the model's, rounded."""
+    change = {}
+    for name, values in wire.npy.shared_model(model).views.items():
+        copy = replica.values.get(name)
+        if copy is None or (copy.shape, copy.dtype) != (values.shape, values.dtype):
+            continue
+        if replica.dtypes[name] not in DTYPE_NAMES or not values.size:
+            continue
+        is_rounded = as_rows(nearest(values) == copy).all(axis=1) & as_rows(values != copy).any(axis=1)
+        if is_rounded.any():
+            restored = np.where(is_rounded[:, None], as_rows(values), as_rows(copy))
+            change[name] = Replaced(restored.reshape(values.shape), replica.dtypes[name])
+    return change
 
 
 def _fingerprints(crcs: Sequence[int], model: ArrayRecord) -> list[int]:

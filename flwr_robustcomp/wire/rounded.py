@@ -1,101 +1,75 @@
-"""A downlink codec that rounds arrays to seven significant bits and Huffman-codes them, at under ten bits per entry.
+"""The instruction to round rows of the replica to seven significant bits, after which `deflated` takes ten bits per entry.
 
-The error is relative, so signs, zeros and tiny rows survive. The data is one `Kind` byte and one zlib stream, which holds
-the first byte of every entry, then the second, and so on.
+The error is relative, so signs, zeros and tiny rows survive. Version 1 rounds all rows, and has two more kinds, which servers
+and checkpoints of release 1.0.0 use. Version 2 is a mask of the rows.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
 from enum import IntEnum
 
 import numpy as np
 from flwr.app import Array
-from zlib_ng import zlib_ng
 
 from flwr_robustcomp.compressors.coding.inflate import inflate
+from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.coding.values import Values, bands, narrowed, numpy_dtype
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, working_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire.npy import MAX_SIDES
 
-__all__ = ["STYPE", "Kind", "nearest", "read", "write"]
+__all__ = ["STYPES", "as_rows", "nearest", "read", "write"]
 
-STYPE = "robustcomp/rounded/1"
+_WHOLE = "robustcomp/rounded/1"
+_ROWS = "robustcomp/rounded/2"
+STYPES = (_WHOLE, _ROWS)
 
 
-class Kind(IntEnum):
-    """The three message types of the downlink codec that rounds the model's arrays.
+class _Kind(IntEnum):
+    """The first byte in version 1. A zlib stream of byte planes follows."""
 
-    `VALUES` carries rounded values. `ROUND` tells the node to round its own copy. `REST` carries the bits that undo rounding.
-    """
-
-    VALUES = 0
-    ROUND = 1  # no data: the node rounds its current array
+    VALUES = 0  # the rounded values
+    ROUND = 1  # no stream: the node rounds its current array
     REST = 2  # the lower 17 bits of each float32, which make a rounded array exact
 
 
-def nearest(values: Values, out: Values | None = None) -> Values:
-    """Round values to seven significant bits, via float32 and with ties away from zero. The result may be in ``out``.
+def as_rows(values: Values) -> Values:
+    """Return an array as a matrix, with a row for each index of its first axis. A vector is one row."""
+    return values.reshape(len(values) if values.ndim > 1 else 1, -1)
+
+
+def nearest(values: Values, rows: Mask | None = None, out: Values | None = None) -> Values:
+    """Round all or some ``rows`` to seven significant bits, via float32 and with ties away from zero, perhaps into ``out``.
 
     If bfloat16 holds all the float32 values exactly, they keep their eight significant bits.
     """
-    if dtype_name(values.dtype) == "bfloat16":
+    dtype = dtype_name(values.dtype)
+    if dtype == "bfloat16":
         return values
     if out is None:
         out = np.empty(values.shape, values.dtype)
-    for (result,), band in zip(bands(out), _rounded_bands(values), strict=True):
-        result[:] = band
-    return out
-
-
-def _rounded_bands(values: Values) -> Iterator[Values]:
-    """Yield the `bands` of `nearest`."""
-    if dtype_name(values.dtype) == "bfloat16":
-        yield from (band for (band,) in bands(values))
-        return
     has_low_bits = any(_float_bits(band).astype(np.uint16).any() for (band,) in bands(values))
-    for (band,) in bands(values):
+    for result, band in bands(out, values):
         bits = _float_bits(band)
         if has_low_bits:
             bits = bits + 0x10000
             bits &= 0xFFFE0000
-        yield narrowed(bits.view(np.float32), dtype_name(values.dtype))
+        result[:] = narrowed(bits.view(np.float32), dtype)
+    if rows is not None and not rows.all():
+        np.copyto(as_rows(out), as_rows(values), where=~rows[:, None])
+    return out
 
 
 def _float_bits(values: Values) -> Values:
     return narrowed(values, "float32").view(np.uint32)
 
 
-def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
-    """Encode an array for the downlink; by default its values, rounded to seven significant bits and Huffman-coded.
-
-    `Kind.ROUND` sends no values, and tells the node to round its own copy. `Kind.REST` sends only the lower 17 bits of each
-    float32, which make the node's rounded copy exact.
-    """
-    parts = [bytes([kind])]
-    if kind is not Kind.ROUND:
-        if kind is Kind.REST:
-            bits = values.view(np.uint32)
-            planes = [bits, bits >> 8, bits >> 16 & 1]
-        else:
-            planes = [*_split(values)]
-        coder = zlib_ng.compressobj(memLevel=9, strategy=zlib_ng.Z_HUFFMAN_ONLY)
-        for plane in planes:  # each gets its own codes
-            parts += [coder.compress(np.ascontiguousarray(plane, np.uint8).data), coder.flush(zlib_ng.Z_BLOCK)]
-        parts.append(coder.flush())
-    return Array(dtype, values.shape, STYPE, b"".join(parts))
-
-
-def _split(values: Values) -> Values:
-    """Return the two planes of the `nearest` values: their exponents as float32, then their signs with their mantissas."""
-    planes = np.empty((2, values.size), np.uint8)
-    for (exponents, rests), band in zip(bands(*planes), _rounded_bands(values), strict=True):
-        upper = (_float_bits(band) >> 16).astype(np.uint16)  # all that bfloat16 has
-        exponents[:] = upper >> 7
-        np.bitwise_or((upper >> 8).astype(np.uint8) & 0x80, upper.astype(np.uint8) & 0x7F, out=rests)
-    return planes
+def write(shape: tuple[int, ...], dtype: str, rows: Mask) -> Array:
+    """Return the Array that tells a node to round some ``rows`` of its own copy."""
+    if rows.all():
+        return Array(dtype, shape, _WHOLE, bytes([_Kind.ROUND]))
+    return Array(dtype, shape, _ROWS, np.packbits(rows).tobytes())
 
 
 def read(array: Array, old: Values | None = None) -> Values:
@@ -112,11 +86,13 @@ def read(array: Array, old: Values | None = None) -> Values:
     if old is not None and (old.shape, working_name(old.dtype.name)) != (shape, working_name(array.dtype)):
         raise WireError(f"a rounded array must be {old.shape[:8]} of {old.dtype}, got {shape[:8]} of {array.dtype}")
     values: Values
-    if data[:1] == bytes([Kind.VALUES]):
+    if array.stype == _ROWS:
+        values = _rounded_rows(old, data)
+    elif data[:1] == bytes([_Kind.VALUES]):
         values = _joined(_planes(data, 2, size), array.dtype)
-    elif old is not None and data == bytes([Kind.ROUND]):
+    elif old is not None and data == bytes([_Kind.ROUND]):
         values = nearest(old)
-    elif old is not None and array.dtype == "float32" and data[:1] == bytes([Kind.REST]):
+    elif old is not None and array.dtype == "float32" and data[:1] == bytes([_Kind.REST]):
         low, middle, negative = (plane.astype(np.int32) for plane in _planes(data, 3, size))
         values = (old.view(np.int32).ravel() + (low | middle << 8) - (negative << 16)).view(np.float32)
     else:
@@ -127,8 +103,15 @@ def read(array: Array, old: Values | None = None) -> Values:
     return result.reshape(shape)
 
 
+def _rounded_rows(old: Values | None, mask: bytes) -> Values:
+    if old is None or len(mask) != math.ceil(len(as_rows(old)) / 8):
+        raise WireError(f"{len(mask)} bytes are no mask of the rows of an array that the node holds")
+    rows = np.unpackbits(np.frombuffer(mask, np.uint8), count=len(as_rows(old)))
+    return nearest(old, rows.astype(np.bool_))
+
+
 def _joined(planes: Values, dtype: str) -> Values:
-    """Join the two planes of `Kind.VALUES` to float32, or to bfloat16 for an array of that ``dtype``."""
+    """Join the two planes of `_Kind.VALUES` to float32, or to bfloat16 for an array of that ``dtype``."""
     exponent, rest = planes
     wanted = numpy_dtype(dtype if dtype == "bfloat16" else "float32")
     entries = np.zeros((exponent.size, wanted.itemsize), np.uint8)

@@ -286,7 +286,7 @@ def test_the_old_api_compresses_complex_weights_both_ways(base):
     assert forms(final) == forms(MIXED)
     assert distance(final, like(MIXED, 1)) < 0.2 * distance(MIXED, like(MIXED, 1))
     assert not any(report.rejected or report.resent for report in strategy.reports)
-    assert all(report.bytes_sent < report.bytes_dense / 3 for report in strategy.reports)
+    assert all(report.bytes_sent < report.bytes_dense / 3 for report in strategy.reports[1:])
 
 
 def test_an_attack_on_the_imaginary_parts_is_dropped():

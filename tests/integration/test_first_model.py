@@ -1,16 +1,17 @@
-"""A node without a replica gets a rounded model, and one that cannot read it gets the dense one."""
+"""A node without a replica gets the whole model, and one that cannot read it gets the dense one."""
 
 import numpy as np
 import pytest
+from flwr.app import Error, Message
+from flwr.common.constant import ErrorCode
 from flwr.server.strategy import FedAvg as OldFedAvg
 
-from flwr_robustcomp import Checkpointed, configured_mod, configured_strategy
+from flwr_robustcomp import Arraywise, Checkpointed, Downlink, RobustCompressed, configured_mod, configured_strategy
 from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.wire.downlink.records import HEADER, UNPACKED
-from flwr_robustcomp.wire.rounded import nearest
 from tests.support import old_apps
 from tests.support.federation import Federation, descend, noise, record
-from tests.support.odd_node import DENSE, on_node_0, restarting
+from tests.support.odd_node import DENSE, on_node_0, restarting, unheard
 
 
 def sizes(federation, node=0):
@@ -21,15 +22,19 @@ def sizes(federation, node=0):
     ]
 
 
+def is_rounded(values):
+    return not values.view(np.uint16)[..., ::2].any()
+
+
 def test_changes_remove_the_rounding_error_and_the_server_never_has_it():
     def fit(model, node, round_):
-        return {"w": model["w"] + (round_ == 1) * np.float32(2**-10), "b": model["b"] + np.float32(2**-10)}
+        return {"w": model["w"] + (round_ == 1) * np.float32(2**-10) * noise(1), "b": model["b"] + np.float32(2**-10)}
 
-    federation = Federation(fit, nodes=3)
-    final = federation.run({"w": noise(0), "b": np.zeros(3, np.float32)}, rounds=6)
-    first, last = (abs(federation.received["train", t, 0]["w"] - w).mean() for t, w in ((1, noise(0)), (6, final["w"])))
-    assert 0 < 10 * last < first < 2**-8
-    assert abs(final["w"] - noise(0) - 2**-10).mean() < first / 4
+    federation = Federation(fit, mod=unheard(1), nodes=3)
+    final = federation.run({"w": noise(0), "b": np.zeros(3, np.float32)}, rounds=7)
+    first, last = (abs(federation.received["train", t, 1]["w"] - final["w"]).mean() for t in (2, 7))
+    assert is_rounded(federation.received["train", 2, 1]["w"]) and 0 < 10 * last < first < 2**-8
+    assert abs(final["w"] - noise(0) - 2**-10 * noise(1)).mean() < first / 4
 
 
 def train_rows(rows_in):
@@ -41,28 +46,20 @@ def train_rows(rows_in):
     return fit
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("restarts", [(), (3,)])
-def test_rows_that_nobody_trains_cost_nothing_even_if_their_error_exceeds_the_step(restarts):
-    federation = Federation(train_rows(lambda _: slice(20)), mod=restarting(*restarts), nodes=3)
-    np.testing.assert_array_equal(federation.run(rounds=7)["w"][20:], noise(0)[20:])
-    assert max(federation.bytes_down("train", t, 1) for t in range(2, 8)) < DENSE / 16 / 3
-    np.testing.assert_array_equal(federation.received["train", 7, 1]["w"][20:], nearest(noise(0))[20:])
+def test_rows_that_nobody_trains_cost_nothing_and_are_not_rounded():
+    federation = Federation(train_rows(lambda _: slice(20)), mod=unheard(2), nodes=3)
+    np.testing.assert_array_equal(federation.run(rounds=5)["w"][20:], noise(0)[20:])
+    assert max(federation.bytes_down("train", t, 1) for t in range(2, 6)) < DENSE / 16 / 3
+    assert is_rounded(federation.received["train", 3, 1]["w"][:20])
+    assert all((model["w"][20:] == noise(0)[20:]).all() for model in federation.received.values())
 
 
-def test_a_row_loses_its_rounding_error_once_it_has_moved():
-    federation = Federation(train_rows(lambda round_: slice(None) if round_ == 1 else slice(1)), nodes=3)
-    final = federation.run(rounds=7)["w"]
-    first, last = (abs(federation.received["train", t, 0]["w"] - w)[64:].mean() for t, w in ((1, noise(0)), (7, final)))
-    assert 0 < 50 * last < first
-
-
-def test_the_smallest_arrays_of_a_whole_model_are_exact_and_their_changes_are_not():
+def test_the_smallest_arrays_of_a_whole_model_are_not_rounded():
     start = {"w": noise(0, shape=(256, 256)), "first": noise(3, shape=(40, 40)), "second": noise(4, shape=(40, 80))}
-    federation = Federation(lambda model, node, round_: {name: 0.9 * x for name, x in model.items()}, nodes=2)
+    federation = Federation(lambda model, node, round_: {name: 0.9 * x for name, x in model.items()}, mod=unheard(1), nodes=2)
     federation.run(start, rounds=2)
-    assert [name for name, x in start.items() if (x == federation.received["train", 1, 0][name]).all()] == ["first"]
-    assert federation.bytes_down("train", 2, 0) < sum(x.nbytes for x in start.values()) / 15
+    assert [name for name, x in federation.received["train", 2, 0].items() if not is_rounded(x)] == ["first"]
+    assert federation.bytes_down("train", 2, 1) < sum(x.nbytes for x in start.values()) / 15
 
 
 @pytest.mark.parametrize("arrays", [1, 3])
@@ -80,7 +77,7 @@ def test_a_node_checks_the_digest_and_mends_a_damaged_replica_in_the_same_round(
     assert [(len(r.kept), len(r.resent)) for r in federation.strategy.reports] == [(2, 0), (2, 0), (2, 2), (2, 0)]
 
 
-def test_what_must_be_exact_is_so_in_the_first_model():
+def test_the_first_model_is_exact():
     exact = {
         "small": noise(3, shape=(30, 30)),
         "variance": noise(4, shape=(50, 50)) ** 2,
@@ -95,54 +92,33 @@ def test_what_must_be_exact_is_so_in_the_first_model():
     federation = Federation(nodes=2)
     federation.run({"w": noise(0), **exact}, rounds=1)
     received = federation.received["train", 1, 0]
-    assert [name for name, x in {"w": noise(0), **exact}.items() if x.tobytes() != received[name].tobytes()] == ["w"]
+    assert [name for name, x in {"w": noise(0), **exact}.items() if x.tobytes() != received[name].tobytes()] == []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
-@pytest.mark.parametrize("evaluating", [0.0, 0.5])
-def test_a_frozen_array_is_exact_from_the_second_round_on_if_all_nodes_train(dtype, evaluating):
-    start, federation = {"w": noise(0).astype(dtype), "frozen": noise(8).T.astype(dtype)}, Federation(nodes=6)
-    np.testing.assert_array_equal(federation.run(start, fraction_evaluate=evaluating)["frozen"], start["frozen"])
-    exact = {
-        (t, (model["frozen"] == start["frozen"]).all())
-        for (kind, t, _), model in federation.received.items()
-        if kind == "train"
-    }
-    assert exact == {(1, False), (2, True), (3, True), (4, True)}
+def test_a_newcomer_gets_ten_bits_for_a_trained_weight_and_a_restarted_node_the_dense_model():
+    joining, restarted = Federation(mod=unheard(2)), Federation(mod=restarting(3))
+    for federation in (joining, restarted):
+        federation.run(rounds=4)
+        assert sizes(federation, 1) == [27, 2, 2, 2]
+    assert (sizes(joining), sizes(restarted)) == ([27, 2, 10, 2], [27, 2, 34, 2])
 
 
-def train_head(model, node, round_):
-    return model | {"head": model["head"] + 1}
+def test_a_node_whose_changes_are_gone_gets_only_the_arrays_that_train():
+    def absent(message, context, call_next):
+        if 1 < message.content["config"]["server-round"] < 5:
+            return Message(Error(ErrorCode.NODE_UNAVAILABLE, "away"), reply_to=message)
+        return configured_mod(message, context, call_next)
 
+    def mod(message, context, call_next):
+        requests.append(message.content.copy())
+        return absent(message, context, call_next)
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("dtype", "evaluating"), [(np.float32, 0.0), (np.float32, 0.2), (np.float16, 0.0), (np.float64, 0.0)])
-def test_a_sampled_node_downloads_a_frozen_backbone_once_and_rounded(dtype, evaluating):
-    start, federation = {"w": noise(0).astype(dtype), "head": np.zeros(10, dtype)}, Federation(train_head, nodes=20)
-    np.testing.assert_array_equal(federation.run(start, 6, fraction_train=0.2, fraction_evaluate=evaluating)["w"], start["w"])
-    for node in range(20):
-        assert sum(federation.bytes_down(*key) for key in federation.wire if key[2] == node) < DENSE * 11 / 32
-    assert all((model["w"] == nearest(start["w"])).all() for model in federation.received.values()) and not federation.faults
-
-
-def test_a_frozen_backbone_becomes_exact_again_after_a_node_has_rejoined():
-    federation = Federation(train_head, mod=restarting(4))
-    federation.run({"w": noise(0), "head": np.zeros(10, np.float32)}, 7)
-    assert max(sizes(federation)) < 20 and sizes(federation)[-1] == 0
-    assert all((federation.received["train", 7, node]["w"] == noise(0)).all() for node in range(5))
-
-
-def test_a_frozen_array_costs_less_than_a_dense_one_in_all():
-    federation = Federation(nodes=2)
-    federation.run({"w": noise(0), "frozen": noise(8).T}, rounds=3)
-    assert sizes(federation) == [19, 19, 2]
-
-
-def test_a_restarted_node_joins_the_replica_without_a_dense_model():
-    federation = Federation(mod=restarting(3))
-    federation.run(rounds=5)
-    assert sizes(federation) == [10, 2, 12, 10, 2] and sizes(federation, 1) == [10, 2, 2, 2, 2]
+    requests = []
+    federation = Federation(mod=on_node_0(mod))
+    strategy = RobustCompressed(compressor=Arraywise(), downlink=Downlink(Arraywise(), None, keep=1), fraction_evaluate=0.0)
+    federation.run({"w": noise(0), "frozen": noise(8).T}, 5, strategy=strategy)
+    assert [[*request["arrays"]] for request in requests[-2:]] == [["w"], ["w"]] and len(requests) == 5
+    np.testing.assert_equal(federation.received["train", 5, 0], federation.received["train", 5, 1])
 
 
 @pytest.mark.slow
@@ -154,20 +130,20 @@ def test_one_node_cannot_keep_the_others_rounded():
 
     federation = Federation(mod=on_node_0(silent), nodes=3)
     federation.run(rounds=11)
-    assert [t for t in range(1, 12) if not federation.received["train", t, 1]["w"].view(np.uint16)[:, ::2].any()] == [1, 2, 10]
+    assert [t for t in range(1, 12) if is_rounded(federation.received["train", t, 1]["w"])] == [2, 10]
 
 
 @pytest.mark.slow
 def test_a_resumed_run_rounds_as_the_uninterrupted_one(tmp_path):
     start = {"w": noise(0), "frozen": noise(8).T}
     for rounds in (2, 5):
-        final = Federation(mod=restarting(2)).run(start, rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
-    np.testing.assert_array_equal(final["w"], Federation(mod=restarting(2)).run(start, 5)["w"])
+        final = Federation(mod=unheard(2)).run(start, rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
+    np.testing.assert_array_equal(final["w"], Federation(mod=unheard(2)).run(start, 5)["w"])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("error", [MemoryError("the GPU is full"), OSError(28, "the GPU is full"), KeyError("the GPU is full")])
-@pytest.mark.parametrize(("when", "bits"), [(1, [10, 2, 2]), (2, [10, 4, 2])])
+@pytest.mark.parametrize(("when", "bits"), [(1, [10, 2, 2]), (2, [27, 4, 2])])
 def test_an_error_of_the_app_is_logged_as_such_and_costs_at_most_one_whole_model(error, when, bits, caplog):
     def fit(model, node, round_):
         if (node, round_) == (0, when):
@@ -193,7 +169,7 @@ def test_a_node_without_the_mod_gets_the_exact_model_in_the_same_round_and_one_l
 
 
 @pytest.mark.parametrize("unreadable", [False, True])
-def test_the_old_api_gets_the_rounded_model_unless_a_client_cannot_read_it(unreadable):
+def test_the_old_api_gets_the_deflated_model_unless_a_client_cannot_read_it(unreadable):
     class Client(old_apps.Client):
         def fit(self, parameters, config):
             assert not config
@@ -208,8 +184,8 @@ def test_the_old_api_gets_the_rounded_model_unless_a_client_cannot_read_it(unrea
     got, start = [], old_apps.parameters([noise(0), np.zeros(3, np.float32)])
     client = old_apps.client_app([on_node_0(unable) if unreadable else configured_mod], lambda node: Client(node, {}))
     strategy = old_apps.run(client, lambda: configured_strategy(OldFedAvg(initial_parameters=start, accept_failures=False), {}))
-    assert sorted(got[:4]) == [(0, unreadable), (1, False), (2, False), (3, False)] and len(got) == 8
+    assert sorted(got[:4]) == [(node, True) for node in range(4)] and len(got) == 8
     assert [(len(r.kept), len(r.resent)) for r in strategy.reports] == [(4, unreadable), (4, 0)]
-    assert strategy.reports[0].bytes_sent < (4 / 3 + unreadable) * DENSE
+    assert strategy.reports[0].bytes_sent < (4 * 27 / 32 + unreadable) * DENSE
     np.testing.assert_array_equal(strategy.models[-1][0], noise(0))
     np.testing.assert_allclose(strategy.models[-1][1], 2)

@@ -18,7 +18,7 @@ from flwr_robustcomp._internal import heap
 from flwr_robustcomp.clients import initial_arrays
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.trial.diff import _edit_manifest
-from flwr_robustcomp.wire import rounded
+from flwr_robustcomp.wire import deflated
 from flwr_robustcomp.wire.downlink import records
 from flwr_robustcomp.wire.downlink.records import RESEND, Resend, array_bytes, references_in
 from tests.support.federation import Federation, noise, record
@@ -120,16 +120,16 @@ def test_a_node_that_never_stops_asking_gets_two_resends(file):
 def test_a_large_new_array_costs_an_exchange_and_only_its_own_bytes(file):
     federation = federation_with([file] * 2)
     federation.run(START | {"head": noise(2, shape=(20, 100))}, 1)
-    assert len(federation.wire["train", 1, 0]) == 2 and 8000 < downloaded(federation, 0) < 8500
+    assert len(federation.wire["train", 1, 0]) == 2 and 6500 < downloaded(federation, 0) < 7500
 
 
 def test_a_restarted_node_gets_the_changes_while_they_are_smaller_than_the_model(file):
     start = {name: START[name] for name in ("w", "head")}
     dense = array_bytes(record(start))
-    federation = federation_with([file] * 3, restarts={(4, 0), (8, 1)})
+    federation = federation_with([file] * 3, restarts={(4, 0), (20, 1)})
     federation.run(start, 32)
-    forms = [federation.wire["train", *key][-1][0]["robustcomp.downlink"]["form"] for key in ((4, 0), (8, 1))]
-    assert forms == ["replica", "quantised"] and federation.bytes_down("train", 4, 0) < 4.2 * dense / 16
+    assert federation.bytes_down("train", 4, 0) < 4.2 * dense / 16
+    assert array_bytes(federation.wire["train", 20, 1][-1][0]) == dense
     assert array_bytes(federation.strategy.downlink_encoder.save()["robustcomp.downlink.changes"]) < dense
 
 
@@ -186,7 +186,7 @@ def test_a_slow_node_without_the_file_joins_asynchronous_rounds(file):
     federation.grid = ClockedGrid(federation.grid, lambda node, size: 2.5 if node == 0 else 1.0)
     federation.run(START, 12)
     rounds = [round_ for _, round_, node in federation.received if node == 0]
-    assert len(rounds) > 2 and downloaded(federation, 0) < DENSE
+    assert len(rounds) > 2 and downloaded(federation, 0) < DENSE * (27 + 11) / 32  # the first model, and 11 changes of half
     for round_ in rounds:
         np.testing.assert_equal(federation.received["train", round_, 0], federation.received["train", round_, 1])
 
@@ -297,12 +297,8 @@ def test_the_old_api_refuses_it():
 
 @pytest.mark.parametrize("lacking", [0, 1, 2])
 def test_the_first_model_is_coded_only_if_a_node_needs_it_and_then_once(lacking, file, monkeypatch):
-    def write(values, dtype, kind):
-        coded.extend([values.shape] * (kind is rounded.Kind.VALUES))
-        return original(values, dtype, kind)
-
-    coded, original = [], rounded.write
-    monkeypatch.setattr(rounded, "write", write)
+    coded, encode = [], deflated.encode
+    monkeypatch.setattr(deflated, "encode", lambda stored: coded.append(stored.shape) or encode(stored))
     federation = federation_with([None] * lacking + [file] * 3)
     federation.run(START, 3)
     assert coded == [SHAPE] * (2 if lacking else 0)

@@ -21,7 +21,6 @@ from flwr_robustcomp import (
 from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.downlink.records import HELD
-from flwr_robustcomp.wire.rounded import nearest
 from tests.support import old_apps
 from tests.support.federation import Federation, descend, noise, record, values
 from tests.support.odd_node import DENSE, on_node_0
@@ -99,7 +98,7 @@ def test_rarely_sampled_nodes_keep_pace_and_never_receive_more_than_the_model():
     federation, sampling = Federation(nodes=40), {"rounds": 25, "fraction_train": 0.08}
     ours, theirs = federation.run(**sampling)["w"], Federation(nodes=40, mod=None).run(**sampling)["w"]
     assert np.linalg.norm(ours - noise(1)) < 1.15 * np.linalg.norm(theirs - noise(1))
-    sizes = [federation.bytes_down(*key) for key in federation.wire]
+    sizes = [federation.bytes_down(*key) for key in federation.wire if key[1] > 1]
     assert not federation.faults and max(sizes) < DENSE / 3 and min(sizes) < DENSE / 15
 
 
@@ -137,7 +136,7 @@ def test_a_model_that_the_server_swaps_in_arrives_whole(exact):
 
     federation = Federation()
     federation.run(strategy=Swapping(compressor=Arraywise(), downlink=Downlink(Arraywise(), model=None, exact=exact)))
-    np.testing.assert_array_equal(federation.received["train", 3, 0]["w"], noise(6) if exact else nearest(noise(6)))
+    np.testing.assert_array_equal(federation.received["train", 3, 0]["w"], noise(6))
 
 
 def test_an_exact_first_model_is_refused_where_it_would_change_nothing():

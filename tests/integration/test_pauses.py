@@ -6,10 +6,9 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp import Checkpointed
-from flwr_robustcomp.wire.rounded import nearest
 from tests.support.effort import effort, in_turn
 from tests.support.federation import Federation, noise
-from tests.support.odd_node import restarting
+from tests.support.odd_node import unheard
 
 norm = np.linalg.norm
 START = {"a": noise(0), "b": noise(1), "head": np.zeros(10, np.float32)}
@@ -82,7 +81,7 @@ def test_a_target_network_that_is_copied_now_and_then_travels_as_diffs():
 
 @pytest.mark.slow
 def test_a_newcomer_gets_a_stopped_array_rounded_and_the_others_no_dense_one():
-    federation = Federation(training(lambda round_: "ab" if round_ <= 2 else "a"), mod=restarting(8))
+    federation = Federation(training(lambda round_: "ab" if round_ <= 2 else "a"), mod=unheard(7))
     final = federation.run(START, 12)
     assert bits_down(federation, 8, node=0) < 22 and max(bits_down(federation, t) for t in range(2, 13)) < 4.5
     assert norm(federation.received["train", 12, 0]["b"] - final["b"]) < norm(final["b"]) / 128
@@ -99,7 +98,7 @@ def test_with_sampling_pauses_take_no_more_bytes_than_training_and_a_frozen_arra
     sent = [sum(report.bytes_sent for report in federation.strategy.reports) for federation in (pausing, steady)]
     assert sent[0] < 1.05 * sent[1] and not pausing.faults
     for model in pausing.received.values():
-        assert any(np.array_equal(model["frozen"], wanted) for wanted in (noise(4), nearest(noise(4))))
+        np.testing.assert_array_equal(model["frozen"], noise(4))
 
 
 @pytest.mark.slow

@@ -22,13 +22,15 @@ from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedDeltaBuffer
 from flwr_robustcomp.wire.downlink.config import negotiated_replica
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD, Header, Held
 from flwr_robustcomp.wire.downlink.replica import fingerprint
+from flwr_robustcomp.wire.rounded import nearest
 from tests.releases import folded, stored
 from tests.releases.conftest import HERE, V2, V8, since, unpack
+from tests.support.federation import noise, record, values
 
 NODES, CHECKSUMS, CHANGES, VERSION = (f"robustcomp.downlink.{name}" for name in ("nodes", "checksums", "changes", "version"))
 BITS, UPDATES = "robustcomp.bits", "robustcomp.stage.comparison.updates"
 
-FOR_FORMER_PEERS = {"unfolded", "coded_at", "folded_at", "keeps_up"}
+DROPPED = {"unfolded", "coded_at", "folded_at", "keeps_up", "frozen", "frozen_rounded"}
 """The fields that end with the migration."""
 
 
@@ -66,11 +68,13 @@ def test_every_field_of_the_downlink_is_saved_again(name, tmp_path):
         after = {**ring.save(), **Nodes.load(state).save()}
         for key in (key for key in before if key.startswith("robustcomp.downlink.")):
             for field, value in before[key].items():
-                if isinstance(value, Array):
+                if (key, field) == (CHECKSUMS, "format"):
+                    assert after[key][field] == 3
+                elif isinstance(value, Array):
                     assert after[key][field] == value or value.stype == ARRAYWISE_2
                 elif field == "seen":  # in no order
                     assert sorted(after[key][field]) == sorted(value)
-                elif field in FOR_FORMER_PEERS:
+                elif field in DROPPED:
                     assert field not in after[key]
                 elif (key, field) != (CHECKSUMS, "arrays") or min(value, default=0) >= 2**32:
                     assert after[key].get("needs_dense" if field == "older" else field, []) == value, (path, key, field)
@@ -78,14 +82,32 @@ def test_every_field_of_the_downlink_is_saved_again(name, tmp_path):
 
 def test_the_fields_that_no_frozen_checkpoint_fills_arrive():
     nodes = {"model": "", "nodes": [7, 8], "versions": [2, 3], "seen": ["train 7"], "blind": ["evaluate 8"]}
-    checksums = {"frozen": ["a"], "frozen_rounded": True, "decaying": ["b"], "signs": [1, -1], "gap": 0.5, "rounded_at": 2}
+    checksums = {"decaying": ["b"], "signs": [1, -1], "gap": 0.5, "rounded_at": 2}
     state = RecordDict({NODES: ConfigRecord(nodes | {"older": [7], "rounded_for": [8], "unfolded": [7]})})
-    state[CHECKSUMS] = ConfigRecord(checksums | {"keeps_up": False, "coded_at": 3, "folded_at": 3})
+    state[CHECKSUMS] = ConfigRecord(
+        checksums | {"frozen": ["a"], "frozen_rounded": True, "keeps_up": False, "coded_at": 3, "folded_at": 3}
+    )
     upgrade_transport({"strategy": state}, {})
     assert dict(Nodes.load(state).save()[NODES]) == nodes | {"format": 2, "needs_dense": [7], "rounded_for": [8]}
     ring = NegotiatedDeltaBuffer(negotiated_replica())
     ring = ring.load(state)
-    assert dict(ring.save()[CHECKSUMS]) == checksums | {"format": 2}
+    assert dict(ring.save()[CHECKSUMS]) == checksums | {"format": 3}
+
+
+def test_frozen_rows_that_a_release_has_rounded_become_exact():
+    model = {"w": noise(0), "frozen": noise(1)}
+    copies = {name: nearest(array) for name, array in model.items()}
+    copies["w"][:10] += 0.1  # these rows train
+    ring = NegotiatedDeltaBuffer(negotiated_replica())
+    ring.follow(wire.shared_tensors(record(copies)), None, 0, ())
+    state, first = ring.save(), ring.held
+    state[CHECKSUMS] = ConfigRecord({"format": 2, "lossy": [*model], "rounded_at": 1, "frozen_rounded": True})
+    upgrade_transport({"strategy": state, "model": RecordDict({"arrays": record(model)})}, {})
+    ring = ring.load(state)
+    node = RecordDict({ARRAYS: record(copies), HELD: ConfigRecord({**first.record(), "format": 2})})
+    header = Header.between("arrays", first, ring.held)
+    received = values(receive(RecordDict({"arrays": ring.chain(first), HEADER: header.record()}), node).model)
+    np.testing.assert_equal(received, {"w": np.concatenate([copies["w"][:10], model["w"][10:]]), "frozen": model["frozen"]})
 
 
 def test_a_crc_still_tells_which_arrays_have_changed():

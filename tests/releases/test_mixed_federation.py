@@ -11,7 +11,7 @@ pytestmark = BESIDE
 
 REPLICA = 'compressor = "l1-sign"\ndownlink = "replica"\nstrategy = { name = "norm-threshold", trim = 1 }'
 TABLES = {
-    "default": ("", {"robustcomp/bundle/1", "robustcomp/rounded/1", "robustcomp/arraywise/1", "downlink 3"}),
+    "default": ("", {"robustcomp/bundle/1", "robustcomp/arraywise/1", "downlink 3"}),
     "exact": ("downlink.exact = true", {"robustcomp/arraywise/1"}),
     "initial arrays": ("downlink.initial_arrays = true", {"robustcomp/reference/1"}),
     "four bits": ("bits = 4", {"robustcomp/arraywise/1"}),
@@ -42,7 +42,8 @@ def test_the_federation_trains_and_every_node_gets_the_model(running, other, nam
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
     assert forms <= set(run["forms"])
     assert not any(run["resent"][1:])
-    assert bool(run["resent"][0]) == (name == "initial arrays")  # which no node has
+    is_deflated = "robustcomp/deflated/1" in run["forms"]  # which the release cannot read, so it gets the dense model
+    assert bool(run["resent"][0]) == (is_deflated or name == "initial arrays")  # which no node has
 
 
 @either_server
@@ -55,7 +56,7 @@ def test_it_trains_below_one_bit_and_in_bfloat16(running, other, bits, dtype, se
     assert run["server"] < 0.25
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
     assert run["dtypes"] == [f"torch.{dtype}"]
-    assert not any(run["resent"])
+    assert [bool(nodes) for nodes in run["resent"]] == [server == "new server"] + [False] * 11  # the deflated first model
     assert ("robustcomp/arraywise/3" in run["forms"]) == (bits != "2")
 
 

@@ -59,5 +59,5 @@ def test_a_checkpoint_ends_at_or_near_the_releases_model_even_if_it_stops_again(
 
 
 def test_the_upgrade_step_keeps_the_filters_before_a_rule(running):
-    former = then(running(V10), [MEDIAN])
-    assert distance(now([MEDIAN, RECIPE]), former) < SAME < distance(now([MEDIAN]), former)
+    former = then(running(V10), [MEDIAN, DENSE])
+    assert distance(now([MEDIAN, DENSE, RECIPE]), former) < SAME < distance(now([MEDIAN, DENSE]), former)

@@ -211,7 +211,7 @@ class DownlinkEncoder:
 
     @property
     def negotiates(self) -> bool:
-        """Whether the default downlink is in use: a rounded model once, then diffs compressed by `Arraywise`."""
+        """Whether the default downlink is in use: a whole model once, then diffs compressed by `Arraywise`."""
         return self.downlink is not None and self.downlink.negotiates
 
     def begin(self, timeout: float | None) -> None:
@@ -394,7 +394,7 @@ class DownlinkEncoder:
         shared: dict[object, tuple[RecordDict, frozenset[str]]] = {}
         for id_, form in forms.items():
             sent, node = self._sent[id_], self._nodes.by_id[id_]
-            sent.base = self.contents.held(node.version) if form is Form.REPLICA else None
+            sent.base = self.contents.base(form, node)
             encoding = (id(sent.plain), form, sent.base, node.needs_dense, node.lacks)
             if encoding not in shared:
                 content = self.contents.of(sent.plain, form, node)

@@ -20,7 +20,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer
-from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedDeltaBuffer, rounded_size
+from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedDeltaBuffer, RoundedRows
 from flwr_robustcomp.wire.downlink import Downlink, Form, cheapest, records
 from flwr_robustcomp.wire.downlink.records import HEADER, NOTHING, Header, Held, Version, array_bytes, arrays_digest
 from flwr_robustcomp.wire.downlink.replica import Replica, change_to, is_fast, packed_sizes
@@ -244,7 +244,6 @@ class ModelForms:
 
     buffer_class: ClassVar[type[DeltaBuffer]] = DeltaBuffer
     _dense_size = 0
-    _weights = 0  # how many the latest model has
     _app_dtypes: Mapping[str, str] = {}  # of the latest model
 
     def __init__(self, downlink: Downlink | None, key: str) -> None:
@@ -279,7 +278,6 @@ class ModelForms:
         self._dense_size, self._quantised_model, self._snapshot = array_bytes(arrays), _QuantisedModel(), None
         shared = wire.npy.shared_model(arrays)
         model, self._app_dtypes = shared.tensors, shared.app_dtypes
-        self._weights = sum(tensor.numel() for tensor in model.values())
         self._chain_sizes = {}
         if self.buffer is not None and not self.buffer.fits(model):
             LOG.warning("\t> the model has other arrays than it had: the replica begins anew")
@@ -296,6 +294,10 @@ class ModelForms:
     def held(self, version: int) -> Held:
         """Return the number and hash of a version of the shared model copy; `NOTHING` if the server no longer tracks it."""
         return NOTHING if self.buffer is None else self.buffer.at(version)
+
+    def base(self, form: Form, node: Node) -> Held | None:
+        """Return the version on which a node's message in this ``form`` builds, if any."""
+        return self.held(node.version) if form is Form.REPLICA else None
 
     def _sizes(self, version: int) -> dict[Form, int | None]:
         """Return the bytes of each encoding for a node that holds this model version; None for an unavailable encoding."""
@@ -375,7 +377,7 @@ class ModelForms:
         """Return the dense model that a node decodes from a message of this round, if any; used by simulated attackers."""
         if HEADER not in (content := message.content):
             return content.array_records.get(self.key)
-        if self.buffer is None or Header.read(content[HEADER]).form is Form.QUANTISED:
+        if self.buffer is None or not Header.read(content[HEADER]).version:
             return wire.for_app(self._quantised_model.unpacked, self._app_dtypes)
         return wire.for_app(self.buffer.model, self._app_dtypes)
 
@@ -383,7 +385,7 @@ class ModelForms:
 _ROUNDS_AFTER = 8
 """Minimum number of versions between two roundings of the nodes' shared model copy, if only a minority needs the rounding.
 
-A node that lost its copy is sent a rounded model, and all others must round theirs to match. After this many versions, the
+A node that lost its copy is sent a whole model, which is shorter if all others round theirs. After this many versions, the
 diffs have corrected most of the previous rounding error.
 """
 
@@ -393,48 +395,48 @@ def _with_format(header: Header) -> Header:
     return header.model_copy(update={"format": 3}) if is_fast(header.digest) else header
 
 
-def _rounded_size(dense: Mapping[str, int], weights: Mapping[str, int], names: Collection[str]) -> int | None:
-    """Estimate the bytes of a model whose named arrays are rounded, from each array's bytes and weights; None without names."""
-    if not names:
-        return None
-    return sum(dense.values()) + sum(rounded_size(weights[name]) - dense[name] for name in names)
-
-
 class NegotiatedForms(ModelForms):
-    """Puts the model into the default downlink's messages: as diffs, rounded to about ten bits per weight, or dense.
+    """Puts the model into the default downlink's messages: as diffs, whole, or dense.
 
-    Here `Form.QUANTISED` means the rounded model. A node can read the dense model without this package's client mod.
+    Here `Form.QUANTISED` means the whole replica in a lossless code, without the arrays that the node still holds. A node can
+    read the dense model without this package's client mod.
     """
 
     buffer_class = NegotiatedDeltaBuffer
     buffer: NegotiatedDeltaBuffer
+    _wholes: Mapping[tuple[str, ...], ArrayRecord] = {}  # this round's whole models, by the names of their arrays
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the round's whole models too."""
+        return super().__getstate__() | {"_wholes": {}}
 
     def take(self, arrays: ArrayRecord, nodes: Nodes, asked: Collection[int], step: float | None) -> dict[int, Form]:
         """Update the model copy that the nodes share towards ``arrays``; return the encoding for each ``asked`` node.
 
-        If some nodes need the whole model, all copies may be rounded to about ten bits, to equal the model sent to those nodes.
+        If some nodes need the whole model, the inexact rows of all copies may be rounded, so that it takes fewer bytes.
         ``step`` is the largest recent step norm, which scales the copy's allowed error.
         """
         model = self._begin(arrays, nodes)
-        buffer = self.buffer
-        known = nodes.by_id
-        self._follow(model, nodes, asked, step)
-        roundable = functools.cache(buffer.roundable)  # most rounds send no whole model
-        dense = dict(zip(arrays, map(len, wire.npy.each_stored(arrays)), strict=True))  # these keep no model alive
-        weights = {name: tensor.numel() for name, tensor in model.items()}
-        self._quantised_model = _QuantisedModel(
-            lambda: _rounded_size(dense, weights, roundable()), lambda: buffer.whole(roundable())
-        )
-        lacking = [known[id_] for id_ in asked if not known[id_].pause and self._cheapest(known[id_]) is Form.QUANTISED]
-        if lacking and buffer.age and self._may_round(lacking, len(asked)):
-            buffer.round(roundable(), model)
-        forms = {}
-        for id_ in asked:
-            forms[id_] = self._cheapest(known[id_], whole=known[id_].pause > 0)
-            known[id_].pause = max(known[id_].pause - 1, 0)
-        return forms
+        self._wholes = {}
+        recipients = {id_: nodes.by_id[id_] for id_ in asked}
+        for node in recipients.values():
+            if node.pause:
+                node.pause -= 1
+                node.version = 0
+        self._follow(model, nodes, step)
+        inexact_rows = functools.cache(lambda: self.buffer.inexact_rows(model))  # most rounds send no whole model
+        forms = self._cheapest_forms(recipients, inexact_rows)
+        lacking = [recipients[id_] for id_, form in forms.items() if form is Form.QUANTISED]
+        if not (lacking and self.buffer.age):
+            return forms
+        lacked = self.buffer.changed_since(min(node.version for node in lacking))
+        rows = {name: inexact_rows()[name] for name in lacked if name in inexact_rows()}
+        if not (rows and self._may_round(lacking, len(asked))):
+            return self._cheapest_forms(recipients, dict)
+        self.buffer.round(rows, model)
+        return self._cheapest_forms(recipients, lambda: rows)
 
-    def _follow(self, model: Mapping[str, Tensor], nodes: Nodes, asked: Collection[int], step: float | None) -> None:
+    def _follow(self, model: Mapping[str, Tensor], nodes: Nodes, step: float | None) -> None:
         buffer = self.buffer
         begins = not buffer.replica.version
         in_use = {node.version for node in nodes.by_id.values()}
@@ -442,23 +444,16 @@ class NegotiatedForms(ModelForms):
         if buffer.downlink.initial_arrays and buffer.chain(NOTHING) is not None:
             in_use.add(1)  # by the nodes that are still to come
             bound += self._dense_size
-        buffer.follow(model, step, bound, in_use, settled=self._is_settled(nodes, asked))
+        buffer.follow(model, step, bound, in_use)
         if begins and buffer.downlink.initial_arrays:
-            buffer.begin_with_model(model)
+            buffer.begin_with_model()
 
     def _chain(self, version: int, lacks: Collection[str] = ()) -> ArrayRecord | None:
         chain = super()._chain(version)
         return None if chain is None else self.buffer.referring(chain, lacks)
 
-    def _is_settled(self, nodes: Nodes, asked: Collection[int]) -> bool:
-        """Whether most nodes seen so far hold the current model copy, and none of the ``asked`` is a newcomer."""
-        joining = (nodes.by_id[id_] for id_ in asked)
-        if any(not (node.version or node.needs_dense or node.pause or node.rounded_for) for node in joining):
-            return False
-        return 2 * sum(node.version == self.buffer.replica.version for node in nodes.by_id.values()) > len(nodes.by_id)
-
     def _may_round(self, lacking: Collection[Node], asked: int) -> bool:
-        """Whether all nodes should now quantise their model copies to ten bits, as nodes without a copy (``lacking``) get it.
+        """Whether all nodes should now round their model copies, for the sake of the ``lacking`` nodes, which get it whole.
 
         Yes if those nodes are a majority of the ``asked``, if one of them has never caused a rounding, or if the last rounding
         is at least `_ROUNDS_AFTER` versions old.
@@ -470,37 +465,54 @@ class NegotiatedForms(ModelForms):
             node.rounded_for = True
         return first_time or self.buffer.age >= _ROUNDS_AFTER
 
-    def _cheapest(self, node: Node, *, whole: bool = False) -> Form:
-        """Return the smallest encoding of the model that a node can decode; ``whole`` rules out diffs to its copy."""
-        if node.needs_dense:
-            return Form.DENSE
-        chain_size = None if whole else self._chain_size(node.version)
-        if chain_size is not None and chain_size < self._weights and not node.lacks:  # a whole model takes over a byte a weight
+    def _cheapest_forms(self, nodes: Mapping[int, Node], rounded: Callable[[], RoundedRows]) -> dict[int, Form]:
+        """Return the smallest encoding that each node can decode, if a whole model has these ``rounded`` rows."""
+        by_version = functools.cache(lambda version: self._cheapest(version, rounded))
+        forms = {}
+        for id_, node in nodes.items():
+            forms[id_] = Form.DENSE if node.needs_dense else by_version(node.version)
+            if forms[id_] is Form.REPLICA and node.lacks:  # not the whole model, for which all other nodes would round
+                forms[id_] = self.second_form(node)
+        return forms
+
+    def _cheapest(self, version: int, rounded: Callable[[], RoundedRows]) -> Form:
+        chain_size = self._chain_size(version)
+        names = self.buffer.changed_since(version)
+        sizes = [self.buffer.replica.values[name].size for name in names]
+        if chain_size is not None and chain_size < sum(sizes):  # a whole model takes over a byte a weight
             return Form.REPLICA
-        sizes = self._sizes(node.version)
-        if whole:
-            sizes[Form.REPLICA] = None
-        size = sizes[Form.QUANTISED]
-        if node.version and sizes[Form.REPLICA] is not None and size is not None:
-            # A whole model would round the frozen arrays, so it also costs the bytes that make them exact again.
-            sizes[Form.QUANTISED] = size + sum(self.buffer.replica.values[name].nbytes for name in self.buffer.exact_frozen)
-        form = cheapest(sizes)
-        if form is Form.REPLICA and node.lacks:  # not the rounded model, for which all other nodes would have to round
-            changes = self._chain(node.version, node.lacks)
-            return cheapest({Form.REPLICA: None if changes is None else array_bytes(changes), Form.DENSE: self._dense_size})
-        return form
+        if self.buffer.downlink.exact:
+            return cheapest({Form.REPLICA: chain_size, Form.DENSE: self._dense_size})
+        whole_size = sum(self.buffer.whole_size(name, rounded()) for name in names)
+        return cheapest({Form.REPLICA: chain_size, Form.QUANTISED: whole_size})
 
     def second_form(self, node: Node) -> Form:
-        """Return the smallest usable encoding in which to resend the model to a node that could not decode it."""
-        return self._cheapest(node)
+        """Return the encoding in which to resend the model: diffs, or else the dense model, which every release reads."""
+        changes = None if node.needs_dense else self._chain(node.version, node.lacks)
+        return cheapest({Form.REPLICA: None if changes is None else array_bytes(changes), Form.DENSE: self._dense_size})
+
+    def base(self, form: Form, node: Node) -> Held | None:
+        """Return the version on which a node's message builds, if any. A whole model does so if it leaves out an array."""
+        if form is Form.QUANTISED and len(self.buffer.changed_since(node.version)) < len(self.buffer.replica.values):
+            return Held(version=node.version)
+        return super().base(form, node)
+
+    def of(self, content: RecordDict, form: Form, node: Node) -> RecordDict:
+        """Return a strategy's message content with its model encoded in ``form`` for one node."""
+        if form is not Form.QUANTISED:
+            return super().of(content, form, node)
+        base = self.base(form, node) or NOTHING
+        header = Header(form=form, key=self.key, base=base.version, **self.buffer.held.model_dump())
+        return self._with_model(content, header, self._whole(tuple(self.buffer.changed_since(node.version))))
+
+    def _whole(self, names: tuple[str, ...]) -> ArrayRecord:
+        if names not in self._wholes:
+            coded = {name: array for whole in self._wholes.values() for name, array in whole.items()}
+            coded |= self.buffer.whole(name for name in names if name not in coded)
+            self._wholes = {**self._wholes, names: record_of((name, coded[name]) for name in names)}
+        return self._wholes[names]
 
     def _with_model(self, content: RecordDict, header: Header, arrays: ArrayRecord) -> RecordDict:
-        """Return ``content`` with the encoded model ``arrays`` and its header.
-
-        A rounded model that equals the other nodes' copy gets that copy's version number, which tells the node to keep it.
-        """
-        if header.form is Form.QUANTISED and not self.buffer.age:
-            header = header.model_copy(update=self.buffer.held.model_dump())
         return super()._with_model(content, _with_format(header), arrays)
 
     def _dense(self, content: RecordDict, buffer: DeltaBuffer) -> RecordDict:

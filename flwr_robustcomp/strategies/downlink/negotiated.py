@@ -1,7 +1,7 @@
-"""The default downlink: nodes keep a rounded model (about ten bits per weight), then get diffs compressed by `Arraywise`.
+"""The default downlink: nodes keep the first model exactly, then get diffs compressed by `Arraywise`.
 
-All nodes must hold bit-identical copies (the replica), but the diffs gradually restore full precision. So when a new node gets
-a rounded model, the server tells all others to round their copies too. That instruction costs one byte per array.
+All nodes must hold bit-identical copies (the replica), and a whole model is that replica in a lossless code. To shorten it, the
+server may first have all nodes round the rows that the diffs have left inexact anyway. Frozen rows thus keep every bit.
 
 With ``initial_arrays``, the first model is itself the first change. A new node then gets all changes, with references in the
 place of the arrays that it has. What a node has decides only how its own messages are written, and never the replica.
@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import math
 import operator
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import compress
 from typing import Annotated, Literal, Self, cast
 
@@ -31,25 +31,33 @@ from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view, distance
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.exact import is_decaying, moving_sums, same_values, size_beyond
-from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.kernels.library import each_array
 from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer
 from flwr_robustcomp.strategies.flower.stateful import arrays_in
 from flwr_robustcomp.wire.downlink.records import (
     Names,
     Version,
-    change_record,
     read_reference,
     reference_digests,
+    whole_array,
     write_reference,
 )
-from flwr_robustcomp.wire.downlink.replica import Change, IdleRows, Replaced, Replica, fingerprint, lossy_arrays
+from flwr_robustcomp.wire.downlink.replica import Change, Replica, Rounded, fingerprint, lossy_arrays
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.npy import record_of
-from flwr_robustcomp.wire.rounded import Kind, nearest
+from flwr_robustcomp.wire.rounded import as_rows, nearest
 from flwr_robustcomp.wire.typed_record import TypedRecord
 
-__all__ = ["NegotiatedDeltaBuffer", "continues", "rounded_size", "sampled_change", "signs_of"]
+__all__ = ["NegotiatedDeltaBuffer", "RoundedRows", "continues", "sampled_change", "signs_of"]
+
+RoundedRows = Mapping[str, Mask]
+"""The rows to round, by the names of the arrays that have any."""
+
+_ROUNDED_BYTES = 1.25
+"""The bytes that a rounded weight takes in a whole model, roughly."""
+
+_HEADER_BYTES = 128
+"""The bytes of a dense Array's header."""
 
 _EXACT_SHARE = 1 / 32
 """When the model is rounded for sending, its smallest arrays stay exact, up to this fraction of all weights in total."""
@@ -78,11 +86,10 @@ _UNFOLDED = (
 class _Checksums(TypedRecord):
     """The default downlink's state: a hash of each model array, which arrays may be compressed, and when it last rounded."""
 
-    format: Literal[2] = 2
+    format: Literal[3] = 3
     arrays: Annotated[tuple[int, ...], Field(strict=False)] = ()
     lossy: Names = ()
-    frozen: Names = ()  # unchanged by the last step, held exact or rounded, and safe to round
-    frozen_rounded: bool = False  # whether the nodes hold them rounded
+    changed_at: Annotated[tuple[Version, ...], Field(strict=False)] = ()  # the last version that changed each array
     decaying: Names = ()  # found to hold moving sums, and exact from then on
     signs: Annotated[tuple[Literal[-1, 0, 1], ...], Field(strict=False)] = ()  # of the last change, in `sampled_change`
     gap: float = 0.0  # ||w - v||
@@ -97,14 +104,14 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
 
     Small arrays always equal the global model's. So do all trained arrays after a step that is too large to compress well.
 
-    An array that the last step left unchanged is *frozen* if its copy is exact or rounded. It then never gets the noise of a
-    compressed diff. Otherwise it has trained before and is *paused*: it gets further diffs until its copy is close, then none.
+    An array that the last step left unchanged is *frozen* if its copy is exact, and then stays so. Otherwise it has trained
+    before and is *paused*: it gets further diffs until its copy is close, then none.
     """
 
     first_choice: Mapping[str, Arraywise] = {}  # the compressors that a change tries before the rungs, by array name
     _checksums = _NO_CHECKSUMS
     _references: Mapping[str, Array] = {}  # by the label of the Array that each can stand for, ``<version>:<name>``
-    _uncoded: Mapping[str, Replaced] = {}  # the initial arrays, by label, that no node has needed so far
+    _uncoded: Mapping[str, wire.npy.Stored] = {}  # the initial arrays, by label, that no node has needed so far
     _has_unfolded = False  # whether a change has not fitted into the subspace
 
     def _note(self, **fields: object) -> None:
@@ -115,70 +122,71 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
         """The number of versions since the shared model copy was last rounded to about ten bits per weight."""
         return self.replica.version - self._checksums.rounded_at
 
-    @property
-    def was_rounded(self) -> bool:
-        """Whether the shared model copy has ever been rounded to about ten bits per weight."""
-        return self._checksums.rounded_at > 0
-
-    @property
-    def exact_frozen(self) -> Collection[str]:
-        """The names of the frozen arrays that the nodes hold exactly, and that a whole model may round."""
-        if self._checksums.frozen_rounded:
-            return ()
-        return self._checksums.frozen
-
-    def follow(
-        self,
-        model: Mapping[str, Tensor],
-        step: float | None,
-        whole: int,
-        in_use: Collection[int],
-        *,
-        settled: bool = True,
-    ) -> None:
+    def follow(self, model: Mapping[str, Tensor], step: float | None, whole: int, in_use: Collection[int]) -> None:
         """Move the shared model copy towards ``model`` if that changed, and drop the diffs that no node needs.
 
         ``in_use`` lists the versions that nodes hold. ``step`` is the largest recent step norm, which scales the allowed error.
-        ``whole`` bounds the buffer of diffs, in bytes. Rounded frozen arrays become exact only if the federation has
-        ``settled``, because the next newcomer would have them rounded again.
+        ``whole`` bounds the buffer of diffs, in bytes.
         """
         checksums = tuple(each_array(lambda name: fingerprint(model[name]), model).values())
         unchanged = map(operator.eq, checksums, self._checksums.arrays)
         resting = set(compress(model, unchanged))
         if len(resting) == len(model):
             return
-        if 1 not in self._changes or is_huge(sum(part.values.nbytes for part in self._uncoded.values())):
+        if 1 not in self._changes or is_huge(self._uncoded_bytes):
             self._uncoded = {}
         if self.replica.version:
             before = self.replica
         else:
             before = Replica.of(0, model)
-        paused = {name for name in resting.intersection(self._checksums.lossy) if _has_noise(model[name], before.values[name])}
+        stopped = resting.intersection(self._checksums.lossy)
+        paused = {name for name in stopped if not same_values(as_view(model[name]), before.values[name])}
         close = self._close_copies({name: model[name] for name in model if name in paused}, step)
         resting -= paused
         lossy = [*self._lossy(model, before, resting.union(close)), *close]
-        frozen = []
-        if resting:
-            frozen = [name for name in self._lossy(model, before, ()) if name in resting]
-        self._note(arrays=checksums, lossy=tuple(lossy), frozen=tuple(frozen), frozen_rounded=False)
-        self._note_decaying(model, before)
+        self._note(arrays=checksums, lossy=tuple(lossy))
+        self._note_decaying({name: model[name] for name in model if name not in resting}, before)
         usable = (self._digests.keys() - {0}).intersection(in_use)
         if not usable:
-            self.replica = Replica.of(self.replica.version + 1, model)
-            self._changes = {}
-            self._digests = {self.replica.version: self._digest_of(self.replica)}
-            self._note(gap=0.0)
+            self._begin_anew(model, before)
             return
-        kept = []
-        if not settled and self.was_rounded:
-            kept = [name for name in frozen if same_values(nearest(as_view(model[name])), before.values[name])]
-            self._note(frozen_rounded=bool(kept))
-        copies = {name: as_tensor(before.values[name]).to(model[name].dtype) for name in (*kept, *close)}
+        copies = {name: as_tensor(before.values[name]).to(model[name].dtype) for name in close}
         self.advance({**model, **copies}, step, whole)
         self._note(gap=math.hypot(self._checksums.gap, *close.values()))
-        self._refer_to_frozen()
         for version in [version for version in self._changes if version < min(usable)]:  # one spare, for unsaved states
             del self._changes[version], self._digests[version - 1]
+
+    def _begin_anew(self, model: Mapping[str, Tensor], before: Replica) -> None:
+        """Make the model the replica, because no node could use a diff, and round the rows that have moved since ``before``."""
+        changed = list(model)
+        if before.version:
+            copies = before.arrays
+            changed = [
+                name for name, now in zip(model, self._checksums.arrays, strict=True) if fingerprint(copies[name]) != now
+            ]
+        self.replica = Replica.of(before.version + 1, model)
+        self._changes = {}
+        self._digests = {self.replica.version: self._digest_of(self.replica)}
+        self._note_changes(changed)
+        self._note(gap=0.0)
+        if before.version and (rows := self.inexact_rows(before.arrays)):
+            self.round(rows, model)
+
+    def _append(self, change: Change, replica: Replica) -> None:
+        super()._append(change, replica)
+        self._note_changes(change)
+
+    def _note_changes(self, names: Iterable[str]) -> None:
+        versions = self._changed_at | dict.fromkeys(names, self.replica.version)
+        self._note(changed_at=tuple(versions.values()))
+
+    @property
+    def _changed_at(self) -> dict[str, int]:
+        return dict(zip(self.replica.values, self._checksums.changed_at, strict=False))  # empty before the first model
+
+    def changed_since(self, version: int) -> list[str]:
+        """Return the names of the arrays that a node lacks if it holds a ``version``, however old."""
+        return [name for name, changed_at in self._changed_at.items() if changed_at > version]
 
     def _digest_of(self, replica: Replica) -> str:
         return replica.fast_digest
@@ -186,22 +194,14 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
     def _close_copies(self, paused: Mapping[str, Tensor], step: float | None) -> dict[str, float]:
         """Return the errors, by name, of the ``paused`` arrays whose copies are so close that they need no further diff."""
         errors = {}
-        idle = self._idle_rows(paused)
         for name, tensor in paused.items():
             limit = _CLOSE_TO_WEIGHTS * vector_norm(tensor, 2)
             if step is not None:
                 limit = min(limit, _CLOSE_TO_LAG * self.downlink.lag * step / math.sqrt(len(paused)))
-            error = _gap(self.replica.aim(name, tensor, idle.get(name)), self.replica.values[name])
+            error = _gap(as_view(tensor), self.replica.values[name])
             if error <= limit:
                 errors[name] = error
         return errors
-
-    def _idle_rows(self, arrays: Mapping[str, Tensor]) -> IdleRows:
-        """Return the rows of some arrays that need no compressed diff."""
-        if not self.was_rounded:
-            return {}
-        masks = each_array(lambda name: _untrained_rows(as_view(arrays[name]), self.replica.values[name]), arrays)
-        return {name: mask for name, mask in masks.items() if mask is not None}
 
     @property
     def _bits(self) -> int:
@@ -226,51 +226,39 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
         A codebook's mean over the nodes has few idle codes at times. The noise of one diff would then hide the next ones.
         """
         checksums = self._checksums
-        decided = {*checksums.lossy, *checksums.frozen, *checksums.decaying}
+        decided = {*checksums.lossy, *checksums.decaying}
         large = [name for name, x in model.items() if name not in decided and x.is_floating_point() and x.numel() > SMALL_ARRAY]
         decaying = [name for name in large if is_decaying(before.values[name], as_view(model[name]), self._bits)]
         self._note(decaying=(*checksums.decaying, *decaying))
 
-    def begin_with_model(self, model: Mapping[str, Tensor]) -> None:
+    def begin_with_model(self) -> None:
         """Keep the first model as the change from version 0, with references to its large arrays.
 
-        That change holds rounded values, and a reference stands for exact ones. The next change rounds both to the same. Until
-        a node or a checkpoint needs an array, the change has its reference, and its values are those that the app holds.
+        Until a node or a checkpoint needs an array, the change has its reference, and its values are those that the app holds.
         """
-        names = self.roundable()
         self._digests = {0: "", **self._digests}
-        sizes = {name: values.size for name, values in self.replica.values.items()}
-        large = size_beyond(sizes.values(), _SENT_SHARE)
-        referred = {name: values for name, values in self.replica.values.items() if values.size >= large}
-        self._references = {f"1:{name}": array for name, array in each_array(self._reference_to, referred).items()}
-        self._uncoded = {f"1:{name}": part for name, part in self._replacements(names).items()}
-        arrays = {**self._references, **self._code(self._uncoded.keys() - self._references.keys())}
-        self._changes = {1: record_of((f"1:{name}", arrays[f"1:{name}"]) for name in sizes)}
-        if names:
-            self.round(names, model)
+        replica = self.replica
+        initial = {f"1:{name}": wire.npy.Stored.of(values, replica.dtypes[name]) for name, values in replica.values.items()}
+        large = size_beyond([values.size for values in replica.values.values()], _SENT_SHARE)
+        referred = {label: stored.entries for label, stored in initial.items() if stored.entries.size >= large}
+        self._references = each_array(lambda label: write_reference(initial[label]), referred)
+        self._uncoded = initial
+        arrays = {**self._references, **self._code(initial.keys() - referred.keys())}
+        self._changes = {1: record_of((label, arrays[label]) for label in initial)}
+
+    @property
+    def _uncoded_bytes(self) -> int:
+        return sum(stored.entries.nbytes for stored in self._uncoded.values())
 
     def _forget(self, bound: int) -> None:
-        super()._forget(bound - sum(rounded_size(part.values.size) for part in self._uncoded.values()))
+        super()._forget(bound - self._uncoded_bytes)
 
-    def _code(self, labels: Collection[str]) -> ArrayRecord:
+    def _code(self, labels: Collection[str]) -> dict[str, Array]:
         """Return the Arrays of those initial arrays among the ``labels`` that are not coded yet, and let go of their values."""
-        parts = {label: part for label, part in self._uncoded.items() if label in labels}
-        self._uncoded = {label: part for label, part in self._uncoded.items() if label not in parts}
-        return change_record(parts)
-
-    def _reference_to(self, name: str) -> Array:
-        return write_reference(wire.npy.Stored.of(self.replica.values[name], self.replica.dtypes[name]))
-
-    def _refer_to_frozen(self) -> None:
-        """Add references for the frozen arrays to which the last change gives their initial values back."""
-        version = self.replica.version
-        for name in self._checksums.frozen:
-            initial = self._references.get(f"1:{name}")
-            label = f"{version}:{name}"
-            if initial is None or label not in self._changes.get(version, ()):
-                continue
-            if wire.same_bytes(self._reference_to(name), initial):
-                self._references = {**self._references, label: initial}
+        initial = self._uncoded
+        needed = {label: stored.view for label, stored in initial.items() if label in labels}
+        self._uncoded = {label: stored for label, stored in initial.items() if label not in needed}
+        return each_array(lambda label: whole_array(needed[label], initial[label].dtype), needed)
 
     def referring(self, chain: ArrayRecord, lacks: Collection[str]) -> ArrayRecord | None:
         """Return changes with references in the place of initial arrays, except for the digests that a node ``lacks``.
@@ -288,25 +276,22 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
         return chain
 
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
-        idle = self._idle_rows({name: model[name] for name in self._checksums.lossy})
         rotation = 2**32 - 1 - self.replica.version  # none of the uplink's
-        for compressors in self._rungs(moves_on=self._moves_on(model, idle)):
+        for compressors in self._rungs(moves_on=self._moves_on(model)):
             prepared = {name: compressor.for_round(rotation) for name, compressor in compressors.items()}
-            change, replica, gap = self.replica.towards(model, prepared, idle)
+            change, replica, gap = self.replica.towards(model, prepared)
             if step is None or gap <= self.downlink.lag * (step + self._checksums.gap):  # rounding may exceed many steps
                 break
             del change, replica  # before the next ones take as much memory
         else:
             change, replica, gap = self.replica.towards(model, {})
         self._note(gap=0.0 if step is None else gap)
-        if self.was_rounded:
-            change.update(self._rests(change, replica))
         return change, replica
 
-    def _moves_on(self, model: Mapping[str, Tensor], idle: IdleRows) -> bool:
+    def _moves_on(self, model: Mapping[str, Tensor]) -> bool:
         """Note the direction of the change towards ``model``, and return whether it continues the last one."""
         last_signs = self._checksums.signs
-        change = sampled_change(model, self.replica.values, set(self._checksums.lossy), idle)
+        change = sampled_change(model, self.replica.values, set(self._checksums.lossy))
         self._note(signs=signs_of(change))
         return continues(change, last_signs)
 
@@ -328,49 +313,43 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
         for rung in rungs:
             yield dict.fromkeys(lossy, rung)
 
-    def _rests(self, change: Change, new: Replica) -> Change:
-        """Return only the missing bits for the arrays that a change replaces, and that the nodes hold rounded."""
-        rests = {}
-        for name, part in change.items():
-            if not (isinstance(part, Replaced) and part.dtype == "float32"):
-                continue
-            if nearest(new.values[name]).tobytes() == self.replica.values[name].tobytes() and _is_roundable(new, name):
-                rests[name] = Replaced(new.values[name], part.dtype, Kind.REST)
-        return rests
-
-    def roundable(self) -> list[str]:
-        """Return the names of the arrays to round to about ten bits per weight when a node is sent the whole model."""
-        values = self.replica.values
+    def inexact_rows(self, model: Mapping[str, Tensor]) -> RoundedRows:
+        """Return the rows that may be rounded: those of large, lossy arrays in which the replica differs from ``model``."""
         if self.downlink.exact:
-            return []
-        lossy = self._checksums.lossy + self._checksums.frozen
+            return {}
+        values = self.replica.values
+        lossy = self._checksums.lossy
         large = size_beyond([values[name].size for name in lossy], _EXACT_SHARE)
         candidates = {name: values[name] for name in lossy if values[name].size >= large}
-        verdicts = each_array(lambda name: _is_roundable(self.replica, name), candidates)
-        return [*compress(verdicts, verdicts.values())]
 
-    def whole(self, names: Collection[str]) -> ArrayRecord:
-        """Serialise all arrays of the shared model copy: those in ``names`` rounded to about ten bits, the rest exact."""
-        return change_record(self._replacements(names))
+        def rows_of(name: str) -> Mask | None:
+            rows: Mask = as_rows(values[name] != as_view(model[name])).any(axis=1)
+            return rows if rows.any() and _is_roundable(self.replica, name) else None
 
-    def _replacements(self, rounded: Collection[str]) -> dict[str, Replaced]:
+        return {name: rows for name, rows in each_array(rows_of, candidates).items() if rows is not None}
+
+    def whole_size(self, name: str, rounded: RoundedRows) -> int:
+        """Estimate the bytes of an array in a whole model. Exact rows count as dense, as they do in a change."""
+        values = self.replica.values[name]
+        share = float(rounded[name].mean()) if name in rounded else 0.0
+        return _HEADER_BYTES + round(share * _ROUNDED_BYTES * values.size + (1 - share) * values.nbytes)
+
+    def whole(self, names: Iterable[str]) -> dict[str, Array]:
+        """Serialise some arrays of the shared model copy without loss."""
+        values = {name: self.replica.values[name] for name in names}
+        return each_array(lambda name: whole_array(values[name], self.replica.dtypes[name]), values)
+
+    def round(self, rows: RoundedRows, model: Mapping[str, Tensor]) -> None:
+        """Round some ``rows`` of the nodes' model copy, as a new version, and store that copy's distance to ``model``."""
         values = self.replica.values
-        dtypes = self.replica.dtypes
-        rounded = set(rounded)
-        return {name: Replaced(values[name], dtypes[name], Kind.VALUES if name in rounded else None) for name in values}
-
-    def round(self, names: Collection[str], model: Mapping[str, Tensor]) -> None:
-        """Round the named arrays of the nodes' model copy, as a new version, and store that copy's distance to ``model``."""
-        values = self.replica.values
-        rooms = {name: np.empty_like(values[name], order="C") for name in names}  # by this thread, as in `Replica.towards`
-        rounded = each_array(lambda name: nearest(values[name], rooms[name]), rooms)
-        change = {name: Replaced(rounded[name], self.replica.dtypes[name], Kind.ROUND) for name in names}
+        rooms = {name: np.empty_like(values[name], order="C") for name in rows}  # by this thread, as in `Replica.towards`
+        rounded = each_array(lambda name: nearest(values[name], rows[name], rooms[name]), rooms)
+        change = {name: Rounded(rounded[name], self.replica.dtypes[name], rows[name]) for name in rows}
         replica = self.replica.after(change)
         self._append(change, replica)
-        frozen = set(self._checksums.frozen)
-        training = {name: tensor for name, tensor in model.items() if name not in frozen and tensor.is_floating_point()}
-        gap = math.hypot(*each_array(lambda name: _gap(as_view(model[name]), replica.values[name]), training).values())
-        self._note(rounded_at=replica.version, gap=gap, frozen_rounded=True)
+        lossy = {name: model[name] for name in self._checksums.lossy}
+        gap = math.hypot(*each_array(lambda name: _gap(as_view(model[name]), replica.values[name]), lossy).values())
+        self._note(rounded_at=replica.version, gap=gap)
 
     def save(self) -> RecordDict:
         """Return the shared model copy, its recent diffs and its rounding state as records for a checkpoint."""
@@ -391,49 +370,16 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
         return other
 
 
-def rounded_size(entries: int) -> int:
-    """Estimate the bytes of a rounded array."""
-    return entries * 6 // 5
-
-
 def _gap(values: Values, copy: Values) -> float:
     """Return the distance between an array and the nodes' ``copy``. An array with NaN or infinity travels exactly."""
     gap = distance(values, copy)
     return 0.0 if math.isnan(gap) else gap
 
 
-def _has_noise(tensor: Tensor, copy: Values) -> bool:
-    """Whether the nodes' ``copy`` of an array is neither exact nor rounded, as after a compressed diff."""
-    values = as_view(tensor)
-    return not (same_values(values, copy) or same_values(nearest(values), copy))
-
-
-def _untrained_rows(new: Values, old: Values) -> Mask | None:
-    """Return the mask of the rows of an array that round to those of the nodes' copy ``old``; None if there are none.
-
-    Such rows, common in embeddings, cost no traffic.
-    """
-    if old.ndim < 2 or dtype_name(new.dtype) == "bfloat16":  # which rounding leaves as it is
-        return None
-    new = new.reshape(len(old), -1)
-    old = old.reshape(len(old), -1)
-    if not (nearest(new[:, :16]) == old[:, :16]).all(axis=1).any():  # the first columns rule out most arrays
-        return None
-    untrained: Mask = (nearest(new) == old).all(axis=1)
-    return untrained if untrained.any() else None
-
-
 def _is_roundable(replica: Replica, name: str) -> bool:
-    """Whether an array may be sent rounded; scalars and empty arrays may not.
-
-    It must be all zeros, or have a non-integer value and a largest magnitude that is safe from overflow and underflow.
-    """
+    """Whether an array has a non-integer value, and a largest magnitude that is safe from overflow and underflow."""
     values = replica.values[name]
-    if values.ndim == 0 or values.size == 0:
-        return False
     largest = vector_norm(as_tensor(values), math.inf)
-    if largest == 0:
-        return True
     limit = 6e4 if replica.dtypes[name] == "float16" else 1e30
     if not 1e-30 < largest < limit:
         return False
@@ -445,9 +391,9 @@ def _is_roundable(replica: Replica, name: str) -> bool:
 
 @np.errstate(over="ignore", invalid="ignore")
 def sampled_change(
-    model: Mapping[str, Tensor], replica: Mapping[str, Values], lossy: Collection[str], idle: IdleRows | None = None
+    model: Mapping[str, Tensor], replica: Mapping[str, Values], lossy: Collection[str]
 ) -> npt.NDArray[np.float64]:
-    """Return the model minus the replica in the sampled weights; zeros in ``idle`` rows and outside the ``lossy`` arrays."""
+    """Return the model minus the replica in the sampled weights; zeros outside the ``lossy`` arrays."""
     total = sum(tensor.numel() for tensor in model.values())
     sample_size = len(sampled_places(total))
     parts = []
@@ -457,8 +403,6 @@ def sampled_change(
         if count and name in lossy:
             places = sampled_places(tensor.numel())[:count]
             part = as_view(tensor).take(places).astype(np.float64) - replica[name].take(places).astype(np.float64)
-            if idle and name in idle:
-                part[idle[name][places // (tensor.numel() // len(tensor))]] = 0
         parts.append(part)
     return np.nan_to_num(np.concatenate(parts), posinf=0, neginf=0)
 

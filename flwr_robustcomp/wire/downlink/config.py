@@ -99,7 +99,7 @@ class Downlink:
         Shell patterns of floating-point arrays to send uncompressed. Unless it is empty, running statistics and masks
         (`packing.exact`) and the strategy's ``uncompressed`` arrays are added.
     exact : bool
-        With `Arraywise`, whether a node without a replica gets the dense model instead of the rounded one.
+        With `Arraywise`, whether a node without a replica gets the dense model, so that trained weights are not rounded.
     initial_arrays : bool
         With `Arraywise`, whether nodes may already have arrays of the first model. The server then sends their digests, and a
         node asks for those that it lacks (docs/reference/codec.md#weights-that-the-nodes-already-have).
@@ -117,8 +117,8 @@ class Downlink:
     compression error stays in w - v and is sent later, so any contraction works. `Compressor.exact_decode` keeps all copies of
     v bit-identical, and a hash of each version detects a mismatch.
 
-    `Settings` defaults to ``Downlink(Arraywise(), model=None)``, which rounds a whole model to about ten bits per weight. It
-    sends the whole model instead of a change that would leave an error above ``lag``. If the uplink is below one bit, it first
+    `Settings` defaults to ``Downlink(Arraywise(), model=None)``, which never rounds a frozen row in a whole model. It
+    sends the exact arrays instead of a change that would leave an error above ``lag``. If the uplink is below one bit, it first
     tries a change within the subspace of the nodes' updates.
 
     Random rotations are seeded by the version number in the payload. Compressors with private randomness are refused: they do
@@ -179,7 +179,7 @@ class Downlink:
 
     @property
     def negotiates(self) -> bool:
-        """Whether this is the default kind of downlink: a rounded model once, then diffs compressed by `Arraywise`."""
+        """Whether this is the default kind of downlink: a whole model once, then diffs compressed by `Arraywise`."""
         return any(isinstance(rung, Arraywise) for rung in self.rungs)
 
     @property
@@ -203,12 +203,12 @@ def _check(name: str, compressor: Compressor) -> None:
 
 
 def negotiated_replica(exact: bool = False, initial_arrays: bool | str = False, bits: int = 2) -> Downlink:
-    """Return the default downlink: the rounded model once, then two bits per coordinate of each model difference.
+    """Return the default downlink: the whole model once, then two bits per coordinate of each model difference.
 
     Parameters
     ----------
     exact : bool
-        Whether a node's first model is dense and exact, in place of about ten bits per coordinate.
+        Whether a node that needs the whole model gets it dense, in place of about ten bits per trained weight.
     initial_arrays : bool or str
         Whether nodes start from arrays that they already have. True uses the files in their node configs, and
         ``"package.module:function"`` also uses the arrays that this function returns for a node's Context.

@@ -18,13 +18,15 @@ from pydantic import Field
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
+from flwr_robustcomp.compressors.coding.values import Values
 from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.kernels.library import each_array
 from flwr_robustcomp.wire import npy
 from flwr_robustcomp.wire.downlink.config import Form
-from flwr_robustcomp.wire.downlink.replica import Added, Change, Part, Replaced, Replica, compact, plus
+from flwr_robustcomp.wire.downlink.replica import Added, Change, Part, Replaced, Replica, Rounded, compact, plus
 from flwr_robustcomp.wire.flower.containers import config_in, records_in
 from flwr_robustcomp.wire.flower.sent_as import SentAs
 from flwr_robustcomp.wire.npy import record_of
@@ -65,6 +67,7 @@ __all__ = [
     "references_in",
     "shares_data",
     "snapshot_record",
+    "whole_array",
     "write_reference",
 ]
 
@@ -147,7 +150,7 @@ class Header(TypedRecord):
     format: Literal[1, 2, 3] = 1
     form: Annotated[Form, Field(strict=False)]
     key: str  # of the model's ArrayRecord
-    base: Version = 0  # the replica version needed for decoding; 0 for none
+    base: Version = 0  # the replica version needed for decoding, or the oldest for a quantised model; 0 for none
     base_digest: Digest = ""
     version: Version = 0  # the version after decoding; 0 if the node keeps no replica
     digest: Digest = ""
@@ -185,9 +188,16 @@ def _array_of(part: Part) -> Array:
     if isinstance(part, Added):
         packed = wire.pack(part.payload, part.compressor)
         return packed if part.zeros is None else wire.zeros.attached(packed, part.zeros)
-    if isinstance(part, Replaced) and part.kind is not None:
-        return wire.rounded.write(part.values, part.dtype, wire.rounded.Kind(part.kind))
+    if isinstance(part, Rounded):
+        return wire.rounded.write(part.shape, part.dtype, part.rows)
     return npy.write(npy.Stored.of(part.values, part.dtype))
+
+
+def whole_array(values: Values, dtype: str) -> Array:
+    """Serialise an array without loss, for a node that lacks it."""
+    stored = npy.Stored.of(values, dtype)
+    deflated = wire.deflated.encode(stored) if values.size > SMALL_ARRAY else None
+    return deflated or npy.write(stored)
 
 
 def snapshot_record(replica: Replica) -> ArrayRecord:
@@ -313,7 +323,9 @@ def part_of(array: Array, name: str, replica: Replica) -> Part:
     array, mask = wire.zeros.detached(array)
     if mask is not None and (old is None or not wire.is_packed(array) or type(wire.compressor_of(array)) is not Arraywise):
         raise WireError("only a change by arraywise may have a mask of zeros")
-    if array.stype == wire.rounded.STYPE:
+    if array.stype == wire.deflated.STYPE:
+        return Replaced(wire.deflated.decode(array).view, array.dtype)
+    if array.stype in wire.rounded.STYPES:
         return Replaced(wire.rounded.read(array, old), array.dtype)
     if not wire.is_packed(array):
         stored = npy.read(array, None if old is None else old.shape, replica.dtypes.get(name))

@@ -52,10 +52,10 @@ __all__ = [
     "Added",
     "Advance",
     "Change",
-    "IdleRows",
     "Part",
     "Replaced",
     "Replica",
+    "Rounded",
     "change_to",
     "compact",
     "fingerprint",
@@ -154,7 +154,6 @@ class Replaced:
 
     values: Values
     dtype: str
-    kind: int | None = None  # a `wire.rounded.Kind`; None to send the values dense
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -166,15 +165,18 @@ class Replaced:
         return compact(self.values, self.dtype)
 
 
+@dataclass(frozen=True)
+class Rounded(Replaced):
+    """The values of an array after some of its ``rows`` were rounded. They need not travel, as nodes can round their own."""
+
+    rows: Mask
+
+
 Part = Added | Replaced
 """What a model diff does to one array: add a compressed difference, or replace its values."""
 
 Change = Mapping[str, Part]
 """The difference between consecutive versions of the shared model copy, by array name; arrays left out are unchanged."""
-
-
-IdleRows = Mapping[str, Mask]
-"""For some arrays, by name, the rows that a change is to leave alone."""
 
 
 class Advance(NamedTuple):
@@ -229,33 +231,21 @@ class Replica:
                 raise WireError(f"array {name[:64]!r} must be {has}, got {part.shape[:8]} of {part.dtype}")
         return self._next(change, {name: part.onto(self.values.get(name)) for name, part in change.items()})
 
-    def towards(
-        self, model: Mapping[str, Tensor], compressors: Mapping[str, Compressor], idle: IdleRows | None = None
-    ) -> Advance:
+    def towards(self, model: Mapping[str, Tensor], compressors: Mapping[str, Compressor]) -> Advance:
         """Move towards a model with the same arrays, by compressed differences for those named in ``compressors``.
 
-        The others are replaced, unless they are unchanged. The ``idle`` rows stay as they are.
+        The others are replaced, unless they are unchanged.
         """
         # Allocated here, the new arrays reuse the memory of earlier ones, whichever thread fills them (see `each_array`).
         rooms = {name: np.empty_like(_kept(model[name]), order="C") for name in compressors}
 
         def move(name: str) -> _Moved | None:
-            aim = self.aim(name, model[name], idle.get(name) if idle else None)
-            return _moved(aim, self.values.get(name), compressors.get(name), rooms.pop(name, None))
+            return _moved(_kept(model[name]), self.values.get(name), compressors.get(name), rooms.pop(name, None))
 
         moved = {name: each for name, each in each_array(move, model).items() if each is not None}
         change = {name: each.part for name, each in moved.items()}
         replica = self._next(change, {name: each.values for name, each in moved.items()})
         return Advance(change, replica, math.hypot(*(each.gap for each in moved.values())))
-
-    def aim(self, name: str, tensor: Tensor, idle: Mask | None) -> Values:
-        """Return a model's array, but with the ``idle`` rows, if any, as they are in this replica."""
-        values = _kept(tensor)
-        if idle is None:
-            return values
-        aim = values.copy()
-        aim[idle] = self.values[name][idle]
-        return aim
 
     def _next(self, change: Change, changed: Mapping[str, Values]) -> Replica:
         dtypes = {**self.dtypes, **{name: part.dtype for name, part in change.items()}}
