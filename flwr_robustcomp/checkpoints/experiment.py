@@ -39,7 +39,7 @@ _BY_THE_SERVER = ("server-round", "robustcomp")
 
 
 def experiment_of(
-    strategy: Strategy, model: ArrayRecord, num_rounds: int, configs: Mapping[str, Mapping[str, Any]], folder: Path
+    strategy: Strategy, model: ArrayRecord, num_rounds: int | None, configs: Mapping[str, Mapping[str, Any]], folder: Path
 ) -> Experiment:
     """Describe a start by its strategies with their parameters, the server's step, the dtypes and the app's ``configs``."""
     layers = layer_names(strategy)

@@ -22,7 +22,7 @@ from flwr_robustcomp.migrations.moments import with_flowers_moments
 from flwr_robustcomp.randomness import reseed_global_generators, restored_sampler
 from flwr_robustcomp.strategies import Decompressed
 from flwr_robustcomp.strategies.flower.private import PRIVATE
-from flwr_robustcomp.strategies.flower.stateful import CLIP_RECORD, check_state, stateful
+from flwr_robustcomp.strategies.flower.stateful import CLIP_RECORD, Stateful, check_state, stateful
 from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
 from flwr_robustcomp.strategies.progress.tracker import PROGRESS_RECORDS
 from flwr_robustcomp.strategies.protected import Protected
@@ -98,6 +98,8 @@ class Resumption:
         if "strategy" not in changed:
             _require_same(self.path, "strategy", name_of(strategy), snapshot.strategy)
         state = snapshot.records["strategy"]
+        if not isinstance(strategy, (Stateful, *PRIVATE)) and not state:  # format 12 lacks what the app's wrapper holds
+            state = stateful(strategy).state()
         if changed:
             lasting = {name: state[name] for name in _OF_THE_RUN if name in state}
             state = RecordDict({**stateful(strategy).state(), **lasting})
@@ -110,8 +112,8 @@ class Resumption:
             raise damaged(self.path, error) from error
         return replace(self, model=model, snapshot=replace(snapshot, records=snapshot.records | {"strategy": state}))
 
-    def put_in_place(self, strategy: Strategy, grid: Grid, app_state: RecordDict) -> None:
-        """Load the checkpoint's state into the strategy, the nodes and ``app_state``; reseed the global random generators.
+    def put_in_place(self, strategy: Strategy, grid: Grid) -> None:
+        """Load the checkpoint's state into the strategy and the nodes, and reseed the global random generators.
 
         If the strategy refuses its state, raise `ConfigurationError` and change nothing.
         """
@@ -131,13 +133,11 @@ class Resumption:
             LOG.warning(
                 "Nodes of this grid keep their states themselves: those of %d nodes are left aside", len(snapshot.nodes)
             )
-        app_state.clear()
-        app_state.update(snapshot.records["app"])
         # An app that seeds its generators when it starts would draw the privacy noise of round 1 again.
         reseed_global_generators()
 
 
-def find_resumption(path: Path, *, run: str, initial: ArrayRecord, num_rounds: int) -> Resumption | None:
+def find_resumption(path: Path, *, run: str, initial: ArrayRecord, num_rounds: int | None) -> Resumption | None:
     """Load and validate the checkpoint at ``path`` without changing any state; None if there is none.
 
     Raises `ConfigurationError` if it is damaged, belongs to another run or model, or is past ``num_rounds``.
@@ -154,7 +154,12 @@ def find_resumption(path: Path, *, run: str, initial: ArrayRecord, num_rounds: i
     _require_same(path, "run", run, snapshot.run)
     _require_same(path, "model", _shapes(initial), _shapes(model))
     _check_model(path, model, initial)
-    require(num_rounds >= snapshot.round_, "num_rounds", num_rounds, f"at least the checkpoint's {snapshot.round_}")
+    require(
+        num_rounds is None or num_rounds >= snapshot.round_,
+        "num_rounds",
+        num_rounds,
+        f"at least the checkpoint's {snapshot.round_}",
+    )
     with advising_rollback(path.parent):
         rounds = [*snapshot.rounds, *read_history(path.with_name(HISTORY_FILE), snapshot.history)]
     if rounds and (rounds[-1].round_ > snapshot.round_ or (snapshot.history.lines and rounds[-1].round_ != snapshot.round_)):

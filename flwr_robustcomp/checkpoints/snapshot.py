@@ -64,7 +64,7 @@ class Members:
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the main file in a checkpoint's folder, with the model and the run's state."""
 
-_FORMAT = 12
+_FORMAT = 13
 # `migrations.checkpoint` lists the earlier formats, and converts them.
 _READ = range(1, _FORMAT + 1)
 _MANIFEST = "manifest.json"

@@ -1,4 +1,4 @@
-"""Conversion of a checkpoint's manifest and records from formats 1 to 11 into format 12.
+"""Conversion of a checkpoint's manifest and records from formats 1 to 12 into format 13.
 
 | Format | Release | What it adds |
 |---|---|---|
@@ -14,6 +14,7 @@
 | 10 | 0.9.0 | The bits of each array, and version 3 of arraywise. |
 | 11 | 0.10.0 | The nodes' last responses and their deviation, and three fields of the downlink. |
 | 12 | | The app's variables, the experiment and the run's identity. A mark of strict runs replaces the names of the stages. |
+| 13 | | The table of the objects that the app's variables share, and the aggregate that an app's own loop has replaced. |
 """
 
 from __future__ import annotations
@@ -73,9 +74,11 @@ class _Note(BaseModel, extra="allow", strict=True):
 def upgrade_checkpoint(manifest: dict[str, Any], records: dict[str, RecordDict]) -> Inherited:
     """Convert a manifest and its ``records`` in place. Malformed ones raise ValueError or LookupError."""
     format_ = manifest["format"]
+    if format_ == 12:
+        upgrade_transport(records, manifest.get("settings", {}))
+        if records.get("variables"):  # its objects stand where they are used, which is still valid
+            records["variables"]["objects"] = ConfigRecord({"table": "[]", "links": "{}"})
     if format_ >= 12:
-        if format_ == 12:
-            upgrade_transport(records, manifest.get("settings", {}))
         return Inherited()
     manifest["experiment"] = {}  # so the first resume takes the app's current settings
     if "strategy" in records:

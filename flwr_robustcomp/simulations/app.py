@@ -59,6 +59,7 @@ class _CheckpointedScenario(Checkpointed):
 
     _counts_replies = False
     _compares_settings = False
+    __getattribute__ = object.__getattribute__  # the scenario needs these notes, even if its strategy has any
 
 
 CLIENT_APP = "flwr_robustcomp.simulations.app:client_app"

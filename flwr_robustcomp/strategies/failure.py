@@ -60,6 +60,11 @@ class HandOver:
         """Return the state for pickling, without what belongs to a run in progress."""
         return vars(self) | {"model": None, "_starts": 0}
 
+    @property
+    def is_running(self) -> bool:
+        """Whether a ``start`` is in progress."""
+        return self._starts > 0
+
     def begin(self, after_round: int = 0, checkpoint: Path | None = None) -> None:
         """Begin a run, or go on from a checkpoint."""
         self.trained_round = self._aggregated_round = after_round

@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import Arraywise, Checkpointed, ConfigurationError, RobustCompressed, configured_strategy
 from flwr_robustcomp.checkpoints import read_snapshot, roll_back
-from flwr_robustcomp.checkpoints.values import decode, encode
+from flwr_robustcomp.checkpoints.aliases import Origins
+from flwr_robustcomp.checkpoints.values import Decoder, Encoder
 from flwr_robustcomp.simulations import InProcessGrid
 from tests.checkpoints.two_lines import client, start, weight
 from tests.support.federation import record
@@ -189,13 +190,9 @@ def test_a_change_that_was_accepted_once_does_not_reset_the_variable_again(tmp_p
 
 
 def round_trip(value):
-    arrays = {}
-
-    def add(array):
-        arrays[str(len(arrays))] = array
-        return str(len(arrays) - 1)
-
-    return decode(json.loads(json.dumps(encode(value, add))), None, arrays)
+    encoder = Encoder({"value": value}, ["value"], Origins(), {})
+    encoded, table = json.loads(json.dumps([encoder.add(value), encoder.table]))
+    return Decoder(table, encoder.arrays, Origins(), {}, {}).decode(encoded)
 
 
 KEYS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text() | st.binary()

@@ -84,20 +84,20 @@ def test_another_scenario_is_refused_in_one_line(tmp_path: Path) -> None:
 
 _KILLED = """
 import os, signal, sys, zipfile
-from flwr_robustcomp.checkpoints import checkpointed
+from flwr_robustcomp.checkpoints import run
 from flwr_robustcomp.simulations import Scenario, run_scenario
 step, scenario, folder = sys.argv[1], Scenario.from_toml(sys.argv[2]), sys.argv[3]
 def kill(record):
     if record["round"] == 3 and step == "round":
         os.kill(os.getpid(), signal.SIGKILL)
     if record["round"] == 3 and step == "history":  # after it, before the snapshot that counts it
-        append = checkpointed.append_history
+        append = run.append_history
         def halved(path, mark, entries):
             if os.path.exists(path):
                 append(path, mark, entries)
                 os.truncate(path, mark.size + (os.path.getsize(path) - mark.size) // 2)
             os.kill(os.getpid(), signal.SIGKILL)
-        checkpointed.append_history = halved
+        run.append_history = halved
     if record["round"] == 3:
         original = zipfile.ZipFile.writestr
         def cut(self, *rest):

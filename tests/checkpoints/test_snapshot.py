@@ -126,7 +126,7 @@ def test_a_flipped_bit_is_refused(tmp_path: Path) -> None:
     ("manifest", "why"),
     [
         ("{}", "format"),
-        ('{"format": 13}', "13, .* reads"),
+        ('{"format": 14}', "14, .* reads"),
         ("[]", "an object"),
         ('{"format": 1}', "records"),
         ("{", "Expecting"),

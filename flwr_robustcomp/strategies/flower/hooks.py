@@ -9,7 +9,7 @@ from typing import Any
 
 from flwr_robustcomp._internal.signatures import signature_of
 
-__all__ = ["Hooks", "with_further", "with_names_of"]
+__all__ = ["Hooks", "is_hook", "with_further", "with_names_of"]
 
 
 class Hooks:
@@ -74,6 +74,11 @@ class _Hook:
 
     def __reduce__(self) -> Any:
         return next, (iter([self.__wrapped__]),)
+
+
+def is_hook(value: object) -> bool:
+    """Whether an attribute's value is one that `Hooks` has set."""
+    return isinstance(value, _Hook)
 
 
 def with_names_of(original: Any, function: Callable[..., Any]) -> Callable[..., Any]:

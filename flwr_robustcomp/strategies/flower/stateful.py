@@ -50,7 +50,8 @@ def stateful(strategy: Strategy) -> Stateful:
     """Return the strategy if it is `Stateful`, else an adapter for a Flower strategy; `ConfigurationError` if there is none."""
     if isinstance(strategy, Stateful):
         return strategy
-    if not isinstance(strategy, (FedAvg, *PRIVATE)) or isinstance(strategy, FedXgbBagging | FedXgbCyclic):
+    is_known = isinstance(strategy, FedAvg) or isinstance(vars(strategy).get("strategy"), Strategy)
+    if not is_known or isinstance(strategy, FedXgbBagging | FedXgbCyclic):
         allowed = "with state() and restore(), or a descendant of FedAvg that averages arrays"
         raise ConfigurationError(f"strategy must be one {allowed}, got {type(strategy).__name__}")
     return _Flowers(strategy)
@@ -90,9 +91,10 @@ class _Flowers:
     """Saves and restores a Flower strategy's state: optimiser arrays, clipping norm, privacy accountant, wrapped strategy."""
 
     def __init__(self, strategy: Any) -> None:
-        self._strategy, self._inner = strategy, strategy.strategy if isinstance(strategy, PRIVATE) else None
+        self._strategy = strategy
+        self._inner = next(iter(layers_of(strategy)[1:]), None)
         self._adaptive = any("Adaptive" in name for name in flower_ancestors(strategy))
-        self._accountant = None if self._inner is None else getattr(strategy, "accountant", None)
+        self._accountant = getattr(strategy, "accountant", None) if isinstance(strategy, PRIVATE) else None
 
     def state(self) -> RecordDict:
         state = RecordDict({} if self._inner is None else dict(stateful(self._inner).state()))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
@@ -114,7 +114,8 @@ class RunHistory:
         """
         first = len(self.reports)
         planned = planned_rounds if type(planned_rounds) is int and planned_rounds >= 0 else None
-        with self._announced(after_round, planned), self.hand_over.running(self.progress.conclude, so_far) as run:
+        announced = nullcontext() if self.hand_over.is_running else self._announced(after_round, planned)
+        with announced, self.hand_over.running(self.progress.conclude, so_far) as run:
             with only_apps_metrics(), self.progress.stoppable(run, in_flowers_loop=in_flowers_loop):
                 yield run
             self.check_trained(self.reports[first:])
