@@ -7,7 +7,7 @@ import functools
 import itertools
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
@@ -20,7 +20,7 @@ from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.checkpoints.app_variables import AppVariables
 from flwr_robustcomp.checkpoints.experiment import STRUCTURE, Experiment, differing, experiment_of, refusal
 from flwr_robustcomp.checkpoints.history import HISTORIES, HISTORY_FILE, Entry, Mark, append_history
-from flwr_robustcomp.checkpoints.kept import KeptRounds, latest_by, link_file, most_promised
+from flwr_robustcomp.checkpoints.kept import KeptRounds, earlier_snapshot, latest_by, link_file, most_promised
 from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.checkpoints.notices import seen_from
 from flwr_robustcomp.checkpoints.recovery import command_line
@@ -28,7 +28,7 @@ from flwr_robustcomp.checkpoints.replay import AGGREGATE, EARLIER_MODELS, Replay
 from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates, Resumption, find_resumption, name_of, restore_strategy
 from flwr_robustcomp.checkpoints.rollback import Rollback, amend, tidy_up
 from flwr_robustcomp.checkpoints.settings import changes_since, settings_of
-from flwr_robustcomp.checkpoints.snapshot import Snapshot, write_snapshot
+from flwr_robustcomp.checkpoints.snapshot import Snapshot, model_in, write_snapshot
 from flwr_robustcomp.checkpoints.spending import PrivacyLedger, open_ledger
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import detach_sampler, restored_sampler, sampler_state, sampling_from, secret_seed
@@ -40,6 +40,7 @@ from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, ask_remaining
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.observer import MetricNames
+from flwr_robustcomp.strategies.progress.tracker import Progress
 from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.report import RolledBack, RunId
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, RunsWrappedLoop
@@ -85,6 +86,8 @@ class CheckpointedRun:
         self._notes = notes
         looping = [strategy, strategy.strategy] if isinstance(strategy, RunsWrappedLoop) else [strategy]
         self._has_own_loop = any(is_overridden(layer, "start") for layer in looping)
+        self._called = strategy  # the layer whose methods the loop calls
+        self._is_in_call = False
         self._ledger: PrivacyLedger | None = None
         self._replay: Replay | None = None  # until the loop has passed the checkpoint's round
         self._accepted: Collection[str] = ()  # the settings that differ from the checkpoint's
@@ -128,9 +131,8 @@ class CheckpointedRun:
             named |= self._watched(grid_name, named)
             positional = tuple(named.values())[: len(args)]
             by_name = dict(tuple(named.items())[len(args) :])
-            hooks = Hooks(self._strategy, {name: getattr(wrapper, name) for name in _OF_A_ROUND})
             with self._running(grid, num_rounds):
-                with hooks if self._has_own_loop else nullcontext():
+                with self._hooked(wrapper):
                     result = start(*positional, **by_name)
                 if self._has_own_loop and self._number is None and num_rounds != 0:
                     LOG.warning("No round was saved, because your start() did not call its strategy's configure_train")
@@ -152,6 +154,27 @@ class CheckpointedRun:
         bound = signature_of(start).bind(**named)
         bound.apply_defaults()
         return start, bound.arguments
+
+    @contextmanager
+    def _hooked(self, wrapper: Strategy) -> Iterator[None]:
+        """Lead the calls of the app's own loop to the ``wrapper``. That loop may leave the rounds to a strategy inside."""
+
+        def call(layer: Strategy, name: str, /, *args: Any, **options: Any) -> Any:
+            if self._is_in_call:
+                return getattr(layer, name)(*args, **options)
+            self._called = layer
+            self._is_in_call = True
+            try:
+                return getattr(wrapper, name)(*args, **options)
+            finally:
+                self._is_in_call = False
+
+        with ExitStack() as stack:
+            for layer in layers_of(self._strategy) if self._has_own_loop else ():
+                stack.enter_context(Hooks(layer, {name: functools.partial(call, layer, name) for name in _OF_A_ROUND}))
+                if isinstance(server_of(layer), PackedStrategy):  # which has hooks of its own on those inside
+                    break
+            yield
 
     def _open(
         self, ledger: PrivacyLedger, initial: ArrayRecord, num_rounds: int | None, configs: Mapping[str, ConfigRecord]
@@ -387,6 +410,17 @@ class CheckpointedRun:
         if self._history is not None:
             self._history.rewind(self._done)
             self._history.hand_over.begin(self._done, self._path)
+            self._restore_good_model(self._history.progress, resumption.snapshot)
+
+    def _restore_good_model(self, progress: Progress, latest: Snapshot) -> None:
+        """If the checkpoint's model has collapsed, take the last good one from the kept rounds."""
+        good_rounds = [curve.good_round for curve in progress.watched_curves if curve.collapsed]
+        kept = KeptRounds(self._path.parent)
+        round_ = latest_by(kept.before(self._done), min(good_rounds, default=-1))
+        if round_ is not None:
+            with suppress(ConfigurationError):  # a damaged earlier round does not stop the run
+                progress.good.offer(round_, model_in(earlier_snapshot(kept, round_, latest, "round")), round_, evaluated=True)
+                progress.good.note_alarm(self._done)
 
     def _restore_metric_names(self, names: MetricNames) -> None:
         """Replay past evaluation metrics into ``names``, so that each charted series keeps its label after resuming."""
@@ -425,7 +459,7 @@ class CheckpointedRun:
             self._rewind(self._replay)
             return []
         self._is_pending = False
-        sample = functools.partial(self._strategy.configure_train, server_round, arrays, config, grid, *args, **options)
+        sample = functools.partial(self._called.configure_train, server_round, arrays, config, grid, *args, **options)
         with sampling_from(self._sampler):
             if self._exclusion and self._history is None and not self._checked:
                 core = layers_of(self._strategy)[-1]
@@ -448,7 +482,7 @@ class CheckpointedRun:
                 self._history.progress.end_round(server_round, aggregate)
             return aggregate, replayed_metrics
         try:
-            arrays, metrics = self._strategy.aggregate_train(server_round, replies, *args, **options)
+            arrays, metrics = self._called.aggregate_train(server_round, replies, *args, **options)
         finally:
             cast(PrivacyLedger, self._ledger).save()
         self._is_pending = self._is_counted
@@ -465,13 +499,13 @@ class CheckpointedRun:
             return []
         self._hold(arrays)
         with sampling_from(self._sampler):
-            return self._admitted(self._strategy.configure_evaluate(server_round, arrays, config, grid, *args, **options), grid)
+            return self._admitted(self._called.configure_evaluate(server_round, arrays, config, grid, *args, **options), grid)
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], *args: Any, **options: Any
     ) -> MetricRecord | None:
         """Return the strategy's metrics."""
-        metrics = None if self.is_replaying else self._strategy.aggregate_evaluate(server_round, replies, *args, **options)
+        metrics = None if self.is_replaying else self._called.aggregate_evaluate(server_round, replies, *args, **options)
         return self._leave_call("evaluate_metrics_clientapp", metrics)
 
     def _evaluate(self, evaluate_fn: Callable[..., Any], /, *args: Any, **options: Any) -> MetricRecord | None:

@@ -45,3 +45,15 @@ def test_safetensors_are_written_without_a_copy(tmp_path):
     finally:
         tracemalloc.stop()
     assert peak < weights.nbytes / 4
+
+
+def test_tied_weights_load_under_each_of_their_names(tmp_path):
+    def tied():
+        model = torch.nn.ModuleDict({"embedding": torch.nn.Embedding(5, 3), "head": torch.nn.Linear(3, 5, bias=False)})
+        model["head"].weight = model["embedding"].weight
+        return model
+
+    saved, loaded = tied(), tied()
+    write_safetensors(to_arrays(saved.state_dict()), tmp_path / "m.safetensors")
+    loaded.load_state_dict(load_file(tmp_path / "m.safetensors"))
+    assert loaded["head"].weight is loaded["embedding"].weight and torch.equal(loaded["head"].weight, saved["head"].weight)

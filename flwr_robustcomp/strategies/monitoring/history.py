@@ -18,6 +18,7 @@ from flwr_robustcomp.strategies.bits.savings import EARLY, Savings
 from flwr_robustcomp.strategies.failure import HandOver, Run
 from flwr_robustcomp.strategies.monitoring.monitor import Monitor
 from flwr_robustcomp.strategies.monitoring.patience import Patience
+from flwr_robustcomp.strategies.monitoring.steps import growing
 from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
 from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD, Ledger, Standing
 from flwr_robustcomp.strategies.nodes.releases import Releases
@@ -150,6 +151,9 @@ class RunHistory:
         if self.progress.stopped:
             return False
         self.patience.check()
+        if self.hand_over.model is not None:
+            ended = server_round - 1
+            self.progress.offer_good(ended, self.hand_over.model, ended - growing(self.monitor.steps.norms))
         return True
 
     def check_trained(self, reports: Sequence[RoundReport]) -> None:
@@ -207,6 +211,8 @@ class RunHistory:
         self.patience.look_for_common_fault(report, validated, self.sampling.connected)
 
         self.reports.append(report)
+        if report.alarm and report.step != 0:  # a step of zero leaves the model as good as it was
+            self.progress.good.note_alarm(report.round_)
         if not report.skipped:
             self.hand_over.note_round(report.round_)
         self.monitor.deviation.enter(report)
@@ -267,6 +273,7 @@ class RunHistory:
         collapse = watch()
         if collapse is not None and self.reports and self.reports[-1].round_ == server_round and not self.reports[-1].alarm:
             self.reports[-1] = self.monitor.with_alarm(self.reports[-1], *collapse)
+            self.progress.good.note_alarm(server_round)
 
     # -- checkpoints ---------------------------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from flwr_robustcomp.strategies.failure import Run
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.best import BestModel
 from flwr_robustcomp.strategies.progress.falls import Curve
+from flwr_robustcomp.strategies.progress.good import GoodModel
 from flwr_robustcomp.strategies.progress.node_curves import NodeCurves
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.callers import local_of, rounds_of_starts
@@ -76,6 +77,7 @@ class Progress:
         self.curves: dict[str, Curve] = {}
         self.node_curves = None
         self.best: BestModel | None = None
+        self.good = GoodModel()
         self._model: ArrayRecord | None = None
         self._loops_model = None
         self._last_model = None
@@ -127,9 +129,12 @@ class Progress:
             record.clear()
             record.update(self.best.arrays)
 
+    @property
+    def _nodes_have_curves(self) -> bool:
+        return self.node_curves is not None and any(node.curves for node in self.node_curves.nodes.values())
+
     def _warn_if_blind(self) -> None:
-        nodes = self.node_curves.nodes.values() if self.node_curves else ()
-        if self._has_warned or not self._unwatched or self.curves or any(node.curves for node in nodes):
+        if self._has_warned or not self._unwatched or self.curves or self._nodes_have_curves:
             return
         self._has_warned = True
         LOG.warning(
@@ -137,6 +142,14 @@ class Progress:
             'or a loss, or set robustcomp.policy.keep_best = "NAME:max" or "NAME:min"',
             printable(", ".join(sorted(self._unwatched))),
         )
+
+    def offer_good(self, round_: int, model: ArrayRecord, good_by_steps: int) -> None:
+        """Keep a round's model for the case of an alarm, if the evaluation and the steps show it to be good."""
+        by_nodes = not self.curves and self._nodes_have_curves
+        curves = self.watched_curves if self.curves or by_nodes else []
+        if not any(curve.collapsed for curve in curves):
+            good_round = min([good_by_steps, *(curve.good_round for curve in curves)])
+            self.good.offer(round_, model, good_round, evaluated=bool(curves), lags=by_nodes)
 
     def note_model(self, arrays: ArrayRecord) -> None:
         """Note the model that is about to be evaluated."""
@@ -201,7 +214,11 @@ class Progress:
             self._in_flowers_loop = False
 
     def conclude(self, result: T) -> T:
-        """Put the best model into a run's result, and log which that is. Add ``best_round`` and ``last_arrays``."""
+        """Put the best model into a run's result, and log which that is. Add ``best_round`` and ``last_arrays``.
+
+        After an alarm, also add ``good_round`` and ``good_arrays``.
+        """
+        self.good.conclude(result)
         best = self.best
         if best is None or hasattr(result, "best_round"):
             return result
