@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import zip_longest
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
@@ -12,12 +13,13 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.differences import array_differences
 from flwr_robustcomp.checkpoints.app_variables import AppVariables
 from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Entry, read_history
 from flwr_robustcomp.checkpoints.recovery import advising_rollback, read_latest
 from flwr_robustcomp.checkpoints.snapshot import Snapshot, model_in
-from flwr_robustcomp.errors import ConfigurationError, WireError, require
+from flwr_robustcomp.errors import ConfigurationError, WireError, printable, require
 from flwr_robustcomp.migrations.moments import with_flowers_moments
 from flwr_robustcomp.randomness import reseed_global_generators, restored_sampler
 from flwr_robustcomp.strategies import Decompressed
@@ -50,6 +52,8 @@ _ALWAYS = (LEDGER_RECORD, "robustcomp.step", "robustcomp.byzfl", CLIP_RECORD, SP
 
 _OF_THE_RUN = (LEDGER_RECORD, SPENT_RECORD, *PROGRESS_RECORDS)
 """Names of the state records that stay when a run goes on with another strategy, step or dtype."""
+
+_REMEDY = "undo what you have changed since, or give another checkpoint folder"
 
 
 def name_of(strategy: Strategy) -> str:
@@ -152,7 +156,7 @@ def find_resumption(path: Path, *, run: str, initial: ArrayRecord, num_rounds: i
     except ValueError as error:
         raise damaged(path, error) from error
     _require_same(path, "run", run, snapshot.run)
-    _require_same(path, "model", _shapes(initial), _shapes(model))
+    _require_same_model(path, initial, model)
     _check_model(path, model, initial)
     require(
         num_rounds is None or num_rounds >= snapshot.round_,
@@ -169,9 +173,20 @@ def find_resumption(path: Path, *, run: str, initial: ArrayRecord, num_rounds: i
 
 def _require_same(path: Path, subject: str, current: str, saved: str) -> None:
     if current != saved:
-        got = f"{str(path)!r} of {_short(saved)}"
-        remedy = "undo what you have changed since, or give another checkpoint folder"
-        raise ConfigurationError(f"checkpoint must be of this {subject} ({_short(current)}), got {got}: {remedy}")
+        first_difference = next(index for index, (a, b) in enumerate(zip_longest(current, saved)) if a != b)
+        start = max(first_difference - 60, 0)  # of a long text, the part that differs
+        got = f"{str(path)!r} of {_excerpt(saved, start)}"
+        raise ConfigurationError(f"checkpoint must be of this {subject} ({_excerpt(current, start)}), got {got}: {_REMEDY}")
+
+
+def _require_same_model(path: Path, initial: ArrayRecord, saved: ArrayRecord) -> None:
+    # The experiment has the dtypes: Flower's means of float16 and of integers are wider than the model that they started from.
+    difference = array_differences(_shapes(saved), _shapes(initial))
+    if not difference and list(initial) != list(saved):
+        name, other = next(pair for pair in zip(initial, saved, strict=True) if pair[0] != pair[1])
+        difference = printable(f"has another order, with {name!r} in the place of {other!r}")
+    if difference:
+        raise ConfigurationError(f"checkpoint must be of this model, got {str(path)!r}, and this model {difference}: {_REMEDY}")
 
 
 def _cast(model: ArrayRecord, like: ArrayRecord) -> ArrayRecord:
@@ -192,10 +207,11 @@ def _check_model(path: Path, model: ArrayRecord, initial: ArrayRecord) -> None:
             raise damaged(path, ValueError(f"array {name!r} of the model: {error}")) from error
 
 
-def _shapes(arrays: ArrayRecord) -> str:
-    # The experiment has the dtypes: Flower's means of float16 and of integers are wider than the model that they started from.
-    return ", ".join(f"{name} {list(array.shape)}" for name, array in arrays.items())
+def _shapes(arrays: ArrayRecord) -> dict[str, tuple[int, ...]]:
+    return {name: tuple(array.shape) for name, array in arrays.items()}
 
 
-def _short(value: str, most: int = 120) -> str:
-    return repr(value if len(value) <= most else value[:most] + "...")
+def _excerpt(value: str, start: int, most: int = 120) -> str:
+    before = "..." if start else ""
+    after = "..." if len(value) > start + most else ""
+    return repr(f"{before}{value[start : start + most]}{after}")

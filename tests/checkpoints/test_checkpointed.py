@@ -162,7 +162,10 @@ def test_another_run_strategy_or_model_is_refused_in_one_line(tmp_path: Path) ->
         play(Checkpointed(norm_threshold(), tmp_path, run="two"))
     with pytest.raises(ConfigurationError, match=r"strategy was NormThreshold \(now RobustCompressed\)"):
         play(Checkpointed(with_momentum(), tmp_path, run="one"))
-    with InProcessGrid(APP, NODES) as grid, pytest.raises(ConfigurationError, match=r"of this model .*'w \[3\]'.* of 'w \[6\]"):
+    with (
+        InProcessGrid(APP, NODES) as grid,
+        pytest.raises(ConfigurationError, match=r"lacks 'b', and has 'w' in the shape \[3\]"),
+    ):
         Checkpointed(norm_threshold(), tmp_path, run="one").start(grid, to_arrays({"w": torch.zeros(3)}))
     assert (tmp_path / CHECKPOINT_FILE).read_bytes() == before
 

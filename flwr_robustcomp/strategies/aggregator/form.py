@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from flwr_robustcomp._internal.differences import array_differences
 from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS, app_dtype_of, to_floats
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name
 from flwr_robustcomp.construction import copied
@@ -72,8 +73,9 @@ class Form:
         if self.kind == "flat vector":
             named = {str(i): shape for i, shape in enumerate(shapes)}
             return replace(self, shapes=named, floating=frozenset(named), complex=frozenset(named if self.complex else ()))
-        allowed = f"left out, or those of all {len(self.shapes)} arrays of a {self.kind}"
-        require(list(shapes) == list(self.shapes.values()), "shapes", list(shapes)[:8], allowed)
+        names = [*self.shapes, *(f"shapes[{index}]" for index in range(len(self.shapes), len(shapes)))]
+        if difference := array_differences(self.shapes, dict(zip(names, shapes, strict=False))):
+            raise ConfigurationError(f"shapes must be left out, or be those of the {self.kind}, but the list {difference}")
         return self
 
     def read(self, label: str, value: object) -> dict[str, Tensor]:

@@ -13,6 +13,7 @@ from flwr.serverapp.strategy import FedAvg, FedXgbBagging, FedXgbCyclic, Strateg
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.differences import array_differences
 from flwr_robustcomp.compressors.packing.layout import COMPLEX
 from flwr_robustcomp.errors import ConfigurationError, WireError, printable, require
 from flwr_robustcomp.strategies.flower.builtin import carried_by, flower_ancestors, layers_of
@@ -151,11 +152,12 @@ def _check_carried(name: str, carried: dict[str, Tensor], arrays: ArrayRecord) -
     app_dtypes = wire.npy.shared_model(arrays).app_dtypes
     # FedAvgM's arrays are matched with the model's by position; its momentum is a list, saved under indices.
     names = [str(i) for i in range(len(model))] if name == "momentum_vector" else list(model)
-    got, wanted = (sorted(carried), sorted(names)) if name in ("m_t", "v_t") else (list(carried), names)
-    require(got == wanted, f"arrays of {name!r}", got[:8], f"named {wanted[:8]}")
+    shapes = {key: array.shape for key, array in zip(names, model.values(), strict=True)}
+    if difference := array_differences(shapes, {key: array.shape for key, array in carried.items()}):
+        raise ConfigurationError(f"{name!r} must have the model's arrays, but it {difference}")
+    require(name in ("m_t", "v_t") or list(carried) == names, f"the order of {name!r}", "another", "the model's")
     for key, array in zip(names, model.values(), strict=True):
-        label, shape = f"array {key!r} of {name!r}", tuple(carried[key].shape)
-        require(shape == array.shape, f"shape of {name!r}, array {key!r}", shape, str(tuple(array.shape)))
+        label = f"array {key!r} of {name!r}"
         values = carried[key][array.isfinite()]  # the moments of a constant -inf are NaN
         require(bool(values.isfinite().all()), label, "NaN or inf", "finite")
         is_real_variance = name == "v_t" and app_dtypes.get(key) not in COMPLEX  # Flower squares no moduli

@@ -15,6 +15,7 @@ from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.differences import array_differences
 from flwr_robustcomp.compressors.packing.exact import statistics_of
 from flwr_robustcomp.compressors.packing.layout import to_floats
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
@@ -74,12 +75,11 @@ def trained_update(root: Functions, round_: Round, arrays: ArrayRecord) -> tuple
         raise ConfigurationError(
             f"the root raised {_one_line(error)} (called as train(server_round, arrays)) at {place}"
         ) from error
-    if root_arrays.keys() != layout.names:
-        raise ConfigurationError(f"the root must return the model's arrays {sorted(layout.order)}, got {sorted(root_arrays)}")
+    shapes = {slot.name: slot.shape for slot in (*layout.compressed, *layout.uncompressed)}
+    if difference := array_differences(shapes, {name: array.shape for name, array in root_arrays.items()}):
+        raise ConfigurationError(f"the root must return the model's arrays, but its reply {difference}")
     for slot in (*layout.compressed, *layout.uncompressed):
-        shape = root_arrays[slot.name].shape
         dtype = root_arrays[slot.name].dtype
-        require(shape == slot.shape, f"shape of the root's {slot.name!r}", tuple(shape), f"{tuple(slot.shape)}")
         require(not dtype.is_complex, f"dtype of the root's {slot.name!r}", dtype, f"{slot.dtype}")
     require(is_finite_model(root_arrays, round_.model), "arrays of the root", "NaN or inf", "finite")
     buffers = statistics(root, round_).union(slot.name for slot in layout.uncompressed)

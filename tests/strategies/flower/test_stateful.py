@@ -41,7 +41,7 @@ def test_a_wrapper_refuses_a_state_without_the_ledger() -> None:
 
 def test_a_wrapper_refuses_a_state_of_another_model() -> None:
     strategy = _after_a_round()
-    with pytest.raises(ConfigurationError, match="arrays of 'm_t' must be named"):
+    with pytest.raises(ConfigurationError, match="'m_t' must have the model's arrays, but it has the unknown"):
         strategy.check_state(strategy.state(), ArrayRecord())
 
 
