@@ -162,7 +162,7 @@ def test_the_server_app_keeps_its_run_where_the_run_config_says(tmp_path: Path) 
     _stop(SCENARIO, folder, 4)
     with InProcessGrid(CLIENT_APP, SCENARIO.nodes, run_config=config) as grid:
         run_server_app(server_app, grid)
-    assert list(read_records(path)) == [record | {"format": 10} for record in run_scenario(SCENARIO)[4:]]
+    assert list(read_records(path)) == [record | {"format": 11} for record in run_scenario(SCENARIO)[4:]]
 
 
 @pytest.mark.slow
