@@ -7,7 +7,8 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
 from flwr_robustcomp._internal.user_files import user_path
@@ -195,21 +196,29 @@ class Checkpointed(Strategy):
         LOG.info("\t├──> Checkpoint: %s, every %d rounds", vars(self)["path"].absolute(), vars(self)["every"])
         self.strategy.summary()
 
-    def configure_train(self, *args: Any, **options: Any) -> Iterable[Message]:
+    def configure_train(
+        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid, *args: Any, **options: Any
+    ) -> Iterable[Message]:
         """Save the last round if that is due, and delegate to the strategy; `ConfigurationError` outside `start`."""
-        return self._started_run().configure_train(*args, **options)
+        return self._started_run().configure_train(server_round, arrays, config, grid, *args, **options)
 
-    def aggregate_train(self, *args: Any, **options: Any) -> tuple[ArrayRecord | None, MetricRecord | None]:
+    def aggregate_train(
+        self, server_round: int, replies: Iterable[Message], *args: Any, **options: Any
+    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Delegate to the strategy. Spent privacy is on disk before the model is returned."""
-        return self._started_run().aggregate_train(*args, **options)
+        return self._started_run().aggregate_train(server_round, replies, *args, **options)
 
-    def configure_evaluate(self, *args: Any, **options: Any) -> Iterable[Message]:
+    def configure_evaluate(
+        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid, *args: Any, **options: Any
+    ) -> Iterable[Message]:
         """Delegate to the strategy."""
-        return self._started_run().configure_evaluate(*args, **options)
+        return self._started_run().configure_evaluate(server_round, arrays, config, grid, *args, **options)
 
-    def aggregate_evaluate(self, *args: Any, **options: Any) -> MetricRecord | None:
+    def aggregate_evaluate(
+        self, server_round: int, replies: Iterable[Message], *args: Any, **options: Any
+    ) -> MetricRecord | None:
         """Delegate to the strategy."""
-        return self._started_run().aggregate_evaluate(*args, **options)
+        return self._started_run().aggregate_evaluate(server_round, replies, *args, **options)
 
     def _started_run(self) -> CheckpointedRun:
         if self._checkpointed_run is None:  # the state of whoever runs the rounds, such as spent privacy, would be lost
