@@ -161,7 +161,7 @@ class Checkpointed(Strategy):
         """
         given = vars(self)
         chosen = Options(
-            *(given[name] for name in ("path", "run", "every", "keep", "accept", "app_state")),
+            **{name: given[name] for name in ("path", "run", "every", "keep", "accept", "app_state")},
             settings=self._resolved_settings,
             counts_replies=self._counts_replies,
             compares_settings=self._compares_settings,

@@ -34,11 +34,13 @@ class Replay:
         self._kept = KeptRounds(resumption.path.parent)
         self._latest_only = latest_only
 
-    def initial(self) -> ArrayRecord:
-        """Return the model that the run began with, or the checkpoint's if that is not kept."""
-        if self._latest_only or 0 not in self._kept.before(self.snapshot.round_):
+    def initial(self, given: ArrayRecord) -> ArrayRecord:
+        """Return the model that the run began with, or the ``given`` one if that is not kept."""
+        if self.snapshot.round_ == 0:
             return self.model
-        return self._load(0)
+        if self._latest_only:
+            return ArrayRecord(dict(self.model))
+        return self._read(0) if 0 in self._kept.rounds() else given
 
     def aggregate(self, round_: int) -> ArrayRecord:
         """Return what ``aggregate_train`` has returned in a round. Reading an earlier one may raise `ConfigurationError`."""
@@ -52,11 +54,15 @@ class Replay:
         return record
 
     def _load(self, round_: int) -> ArrayRecord:
-        if round_ not in self._kept.rounds():
+        # All or none: a loop that stopped halfway could leave an early model in the file of its best one.
+        if not set(self._kept.rounds()).issuperset(range(1, self.snapshot.round_)):
             raise ConfigurationError(
-                f"The run cannot resume, because your start() reads the model of round {round_}, which is not kept: read the "
-                f"models in evaluate_fn, or pass accept=[{EARLIER_MODELS!r}] to Checkpointed to give it the latest one instead"
+                f"The run cannot resume, because your start() reads the model of round {round_}, and not all rounds are kept: "
+                f"read the models in evaluate_fn, or pass accept=[{EARLIER_MODELS!r}] to Checkpointed to give it the latest one"
             )
+        return self._read(round_)
+
+    def _read(self, round_: int) -> ArrayRecord:
         snapshot = earlier_snapshot(self._kept, round_, self.snapshot, "round")
         return _aggregate_in(snapshot, model_in(snapshot))
 

@@ -123,7 +123,7 @@ class CheckpointedRun:
         with locked(self._path.parent, wait=has_superlink(grid)), self._opened_ledger(self._engine) as ledger:
             self._open(ledger, named[model_name], num_rounds, configs)
             if self._replay is not None:
-                named[model_name] = self._replay.initial() if self._has_own_loop else self._model
+                named[model_name] = self._replay.initial(named[model_name]) if self._has_own_loop else self._model
             if self._has_own_loop:
                 self._changed_before = self._variables.changed()
             else:
@@ -209,7 +209,7 @@ class CheckpointedRun:
 
     def _watched(self, grid_name: str, named: Mapping[str, Any]) -> dict[str, Any]:
         """Return the loop's Grid and callbacks, as this object and this package's strategy need them."""
-        watched = {}
+        watched: dict[str, Any] = {}
         evaluate_fn = named["evaluate_fn"] if callable(named.get("evaluate_fn")) else None
         timeout = named.get("timeout", 3600)
         for layer in layers_of(self._strategy):

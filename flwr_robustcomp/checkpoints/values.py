@@ -249,7 +249,8 @@ class Decoder:
             return target
         if target is None and _holds_code(current):  # a copy's closures would still refer to this object
             target = self._take(current, ["ref", number])
-        self._decoded[number] = self._object(*encoded, target, current if target is None else target, number)
+        kind, content = encoded
+        self._decoded[number] = self._object(kind, content, target, current if target is None else target, number)
         return self._decoded[number]
 
     def _object(self, kind: str, content: Any, target: Any, current: Any, number: int | None) -> Any:

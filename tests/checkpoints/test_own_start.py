@@ -127,8 +127,8 @@ def halve(folder, steps, **options):
 def test_a_loop_that_reads_earlier_models_gets_the_kept_ones(tmp_path):
     assert halve(tmp_path, 3) == (1.5, 3)
     assert weight(read_snapshot(tmp_path / "checkpoint.npz").records["model"]["arrays"]) == 1.5
-    assert halve(tmp_path, 5) == (2.5, 5)
-    with pytest.raises(ConfigurationError, match="round 5"):
+    assert halve(tmp_path, 5, keep=8) == (2.5, 5)
+    with pytest.raises(ConfigurationError, match="checkpoint's round 5"):
         halve(tmp_path, 4)
 
 
