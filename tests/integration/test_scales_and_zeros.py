@@ -17,7 +17,7 @@ from flwr_robustcomp.compressors.coding.zeros import write_zeros
 from flwr_robustcomp.simulations import InProcessGrid, run_server_app
 from tests.support.any_app import App, reply
 from tests.support.effort import effort
-from tests.support.federation import SHAPE, Federation, noise, values
+from tests.support.federation import SHAPE, Federation, noise, record, values
 
 SEEDS = range(effort(4, 40))
 
@@ -46,6 +46,36 @@ def test_the_error_of_each_row_and_column_is_as_under_fedavg_or_small_beside_it(
         return np.sqrt(np.mean(((final - optimum) / scales) ** 2, axis=1 - axis)).max()
 
     assert worst_error({}) < max(2 * worst_error(None), 0.25)
+
+
+@pytest.mark.parametrize(("shape", "axis"), [(SHAPE, 0), (SHAPE, 1), ((3, 3, 48, 64), 3), ((8, 48, 64), 1)])
+def test_fine_tuning_keeps_the_outputs_in_small_units_on_any_axis(shape, axis):
+    others = tuple(other for other in range(len(shape)) if other != axis)
+    scales = np.expand_dims(np.where(np.arange(shape[axis]) % 16 == 5, 0.01, 1.0), others)
+    optimum = scales * noise(1, shape=shape)
+    first = {"w": (optimum + 0.005 * scales * noise(0, shape=shape)).astype("f4")}
+    final = App(pulling(optimum, 0.005 * scales), 5, {}).run(FedAvg(fraction_evaluate=0.0), first, 6)["w"]
+    assert np.sqrt(np.mean(((final - optimum) / scales) ** 2, axis=others)).max() < 0.05
+
+
+@pytest.mark.parametrize(("factor", "axis", "idle_from"), [(0.95, 0, 1), (0.999, 1, 1), (0.97, 1, 4)])
+def test_an_idle_code_of_a_moving_average_keeps_its_value_at_the_server_and_the_nodes(factor, axis, idle_from):
+    received = {}
+
+    def train(node, round_, content):
+        model = values(content["arrays"])
+        uses = np.where((np.arange(SHAPE[axis]) == 7) & (round_ >= idle_from), 0, 100)
+        received[round_] = idle_code(model)
+        sums = factor * model["sums"] + (1 - factor) * np.expand_dims(uses, 1 - axis) * (noise(0) + noise(2, node, round_))
+        return reply({"sums": sums.astype("f4"), "counts": (factor * model["counts"] + (1 - factor) * uses).astype("f4")})
+
+    def idle_code(model):
+        return model["sums"].take(7, axis) / model["counts"][7]
+
+    first = {"sums": noise(0), "counts": np.ones(SHAPE[axis], "f4")}
+    early, final = (idle_code(App(train, 5, {}).run(FedAvg(fraction_evaluate=0.0), first, n)) for n in (idle_from, 10))
+    for code in (received[10], final):
+        assert np.linalg.norm(code - early) < 0.03 * np.linalg.norm(early)
 
 
 def test_a_layer_from_zero_and_one_with_dead_channels_are_still_compressed():
@@ -111,6 +141,78 @@ def test_a_strategy_reads_each_nodes_own_zeros_and_a_weight_that_one_node_trains
     assert not final[~np.any(masks, axis=0)].any() and final[np.sum(masks, axis=0) == 1].astype(bool).mean() > 0.4
     for weights in app.strategy.replies:
         assert any(not weights[~mask].any() for mask in masks)
+
+
+class ReadingAll(FedAvg):
+    def aggregate_train(self, server_round, replies):
+        replies = list(replies)
+        self.replies = {each.content["metrics"]["node"]: values(each.content["arrays"]) for each in replies}
+        return super().aggregate_train(server_round, replies)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_each_nodes_own_zeros_reach_the_strategy_in_arrays_of_any_size(seed):
+    rng = np.random.default_rng(seed)
+    first = {"w": noise(0), "small": noise(1, shape=(20, 30))}
+    shares = {"w": [0.3, 5e-4][seed % 2], "small": 0.3}
+    zeros = [{name: rng.random(w.shape) < shares[name] for name, w in first.items()} for _ in range(6)]
+
+    def train(node, round_, content):
+        model = {name: w + 0.05 * noise(2, node, round_, shape=w.shape) for name, w in values(content["arrays"]).items()}
+        records = reply({name: np.where(zeros[node][name], 0, w) for name, w in model.items()})
+        records["metrics"]["node"] = node
+        return records
+
+    app = App(train, 6, {})
+    app.run(ReadingAll(fraction_evaluate=0.0), first, 3)
+    assert len(app.strategy.replies) == 6
+    for node, model in app.strategy.replies.items():
+        assert all(np.array_equal(w == 0, zeros[node][name]) for name, w in model.items())
+
+
+@pytest.mark.parametrize(
+    ("shape", "axis"), [(SHAPE, 0), (SHAPE, 1), ((3, 3, 48, 64), 2), ((3, 3, 48, 64), 3), ((8, 48, 64), 1)]
+)
+@pytest.mark.parametrize("decay", [1.0, 1 - 1e-6])
+def test_the_slices_that_no_node_trains_get_no_noise_on_any_axis(shape, axis, decay):
+    is_trained = np.expand_dims(np.arange(shape[axis]) % 5 > 0, [other for other in range(len(shape)) if other != axis])
+
+    def train(node, round_, content):
+        step = 0.05 * is_trained * (noise(1, shape=shape) + noise(2, node, round_, shape=shape))
+        return reply({"w": (decay * values(content["arrays"])["w"] + step).astype("f4")})
+
+    first = noise(0, shape=shape)
+    app = App(train, 5, {})
+    final = app.run(FedAvg(fraction_evaluate=0.0), {"w": first}, 3)["w"]
+    assert abs(final - first).max(where=~is_trained, initial=0) < 1e-4
+    assert np.mean(final != first) > 0.75 and app.strategy.reports[-1].bytes_received < 5 * first.nbytes / 12
+
+
+@pytest.mark.parametrize(("text", "rejected"), [("0.1." + "ff" * (SHAPE[1] // 8), 0), ("0.2.ff", 1), ("0.1.ff", 1), (7, 1)])
+def test_one_node_cannot_freeze_slices_and_malformed_ones_reject_it_alone(text, rejected):
+    def claim(message, context, call_next):
+        answer = call_next(message, context)
+        if context.node_config["partition-id"] == 0:
+            answer.content[wire.exact.RECORD] = ConfigRecord({"untouched": text})
+        return answer
+
+    app = App(pulling(noise(1), 0.3), 5, {}, outer=[claim])
+    final = app.run(FedAvg(fraction_evaluate=0.0), {"w": noise(0)}, 1)["w"]
+    assert len(app.rejections) == rejected and np.mean(final != noise(0)) > 0.99
+
+
+def test_a_mean_over_the_nodes_that_hold_a_weight_is_plain_flowers():
+    class OverHolders(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            models = np.array([values(each.content["arrays"])["w"] for each in replies])
+            return record({"w": models.sum(axis=0) / np.maximum(1, np.count_nonzero(models, axis=0)).astype("f4")}), None
+
+    def train(node, round_, content):
+        weights = values(content["arrays"])["w"] + 0.03 * noise(1) + 0.01 * noise(2, node, round_)
+        return reply({"w": weights * (noise(3, node) < 0.5)})
+
+    plain, ours = (App(train, 6, each).run(OverHolders(fraction_evaluate=0.0), {"w": noise(0)}, 3)["w"] for each in (None, {}))
+    assert np.linalg.norm(ours - plain) < 0.03 * np.linalg.norm(plain)
 
 
 def with_masks(text, data):

@@ -221,7 +221,7 @@ _DEAD_LINE = 1e-20
 _SMALL_STEP = 1 / 2
 """If a line's steps, apart from any decay, are above this share of the noise, training shakes it about as much as rounding."""
 
-_NEAR_NOISE = 4.0
+_NEAR_NOISE = 16.0
 """The noise is small beside a line that is this many times as large."""
 
 _FAR_BELOW_NOISE = 1 / 32
