@@ -9,6 +9,7 @@ import numpy as np
 from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.differences import array_differences
 from flwr_robustcomp._internal.lazy import is_instance, torch
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.coding.values import Values, as_view, narrowed, rounded
@@ -75,22 +76,23 @@ def dense_update(
 
 def check_names(layout: Layout, names: Collection[str], *, partial: bool = False) -> None:
     """Raise `ConfigurationError` unless ``names`` are exactly the model's array names; if ``partial``, a non-empty subset."""
-    if names and not partial and layout.names > set(names):
-        missing = [name for name in layout.order if name not in names]
-        raise ConfigurationError(
-            f"the reply must hold the model's arrays, and lacks {len(missing)}, such as {missing[0]!r}: "
-            "drop local layers from initial_arrays, or set robustcomp.partial = true"
-        )
-    if not (names and layout.names.issuperset(names) if partial else layout.names == set(names)):
-        some = "some of " if partial else ""
-        hint = ""
-        if wire.MODEL_ARRAY in names:
-            hint = ", which is packed already: list the mod once"
-        elif not layout.names.isdisjoint(names):
-            hint = ": add the others to initial_arrays, or send them in a record of their own"
-        raise ConfigurationError(
-            f"the reply must hold {some}the model's arrays {sorted(layout.order)}, got {sorted(names)}{hint}"
-        )
+    unknown = set(names) - layout.names
+    if names and not unknown and (partial or len(names) == len(layout.names)):
+        return
+    if wire.MODEL_ARRAY in names:
+        raise ConfigurationError("the reply must hold the model's arrays, but it is packed already: list the mod once")
+    expected = layout.order
+    if not unknown:
+        remedy = "drop local layers from initial_arrays, or set robustcomp.partial = true" if names else "send those trained"
+    elif layout.names.issubset(names) or (partial and not layout.names.isdisjoint(names)):
+        expected = tuple(name for name in layout.order if name in names)
+        remedy = "add the others to initial_arrays, or send them in a record of their own"
+    else:
+        remedy = "keep the names of initial_arrays, which the model inside DataParallel or torch.compile has"
+    some = "some of " if partial else ""
+    raise ConfigurationError(
+        f"the reply must hold {some}the model's arrays, but it {array_differences(expected, names)}: {remedy}"
+    )
 
 
 def read_update(

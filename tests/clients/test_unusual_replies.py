@@ -134,7 +134,14 @@ def test_arrays_that_are_left_out_do_not_move(compressor: Compressor, granularit
 @pytest.mark.parametrize("names", [["wieght"], ["weight", "head"], []])
 def test_a_typo_is_an_error_all_the_same(names: list[str]) -> None:
     client = app(lambda w: {name: w["weight"] for name in names}, [CompressionMod(L1Sign(), partial=True)])
-    with pytest.raises(ConfigurationError, match=r"some of the model's arrays \['bias', 'weight'\]"):
+    with pytest.raises(ConfigurationError, match=r"some of the model's arrays, but it .*(unknown '(wieght|head)'|lacks)"):
+        client(request(MODEL), node())
+
+
+@pytest.mark.parametrize("prefix", ["module.", "_orig_mod."])
+def test_the_prefix_of_a_wrapped_model_is_named(prefix: str) -> None:
+    client = app(lambda w: {prefix + name: array for name, array in w.items()}, [CompressionMod(L1Sign())])
+    with pytest.raises(ConfigurationError, match=f"has the prefix '{prefix}'"):
         client(request(MODEL), node())
 
 

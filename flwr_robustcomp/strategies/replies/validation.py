@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import heapq
 import math
 import mmap
 import sys
@@ -21,6 +20,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.differences import array_differences
 from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import as_tensor, as_view, widened
@@ -307,8 +307,7 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
         elif expected.reads_integers and arrays.keys() == expected.model.keys():
             arrays = _packed_integers(arrays, expected)
         if arrays.keys() != names:
-            got = heapq.nsmallest(8, (name[:64] for name in arrays))
-            raise Rejected(Reason.ARRAYS, f"arrays must be {sorted(names)[:8]}, got {got} ({len(arrays)})")
+            raise Rejected(Reason.ARRAYS, f"the reply {array_differences(sorted(names), arrays.keys())}")
         payloads = tuple([reader.read(arrays[name]) for name, reader in expected.readers.items()])
         buffers = {
             s.name: _read_buffer(s.name, arrays[s.name], s.sides, s.dtype_name, expected.model.get(s.name))
