@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import numpy as np
-from flwr.app import ArrayRecord, RecordDict
+from flwr.app import RecordDict
 
 from flwr_robustcomp import wire
 
@@ -19,17 +18,6 @@ def chosen_keys(request: RecordDict, reply: RecordDict) -> tuple[str, str] | Non
     choices = wire.choice.choices(request)
     if key in request or not choices:
         return None
-    named = [name for name in choices if wire.choice.labels(reply, name)]
-    if len(named) > 1:  # another metric happens to have a model's number
-        named.sort(key=lambda name: _squared_distance(choices[name], replied[key]))
+    label = wire.choice.label_name(request)
+    named = [name for name in choices if wire.choice.labels(reply, name, {label})]
     return (named[0], key) if named else None
-
-
-def _squared_distance(sent: ArrayRecord, trained: ArrayRecord) -> float:
-    total = 0.0
-    for name, array in sent.items():
-        if name in trained and tuple(trained[name].shape) == tuple(array.shape):
-            before, after = (wire.npy.read_floats(each).values for each in (array, trained[name]))
-            with np.errstate(invalid="ignore"):  # a mask may hold infinities
-                total += float(np.nansum(np.subtract(after, before, dtype=np.float64) ** 2))
-    return total

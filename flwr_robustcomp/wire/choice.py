@@ -1,7 +1,7 @@
 """How a reply says which of a message's models its node has trained, as in IFCA.
 
-The *choices* of a message are ArrayRecords of the same shapes, whose names differ only in a final number. A *label* is an entry
-of a reply that has the name or the number of the chosen one. The app's strategy reads the label. The server reads `RECORD`,
+The *choices* of a message are ArrayRecords of the same shapes, whose names differ only in a final number. The *label* is the
+entry of a reply that has the name or the number of the chosen one. The app's strategy reads it. The server reads `RECORD`,
 which names the model that the update was taken against, or else the name of the reply's own ArrayRecord.
 """
 
@@ -9,23 +9,27 @@ from __future__ import annotations
 
 import string
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import NamedTuple
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
-from flwr_robustcomp.wire.flower import private_copy
+from flwr_robustcomp.wire.offer import offered
 
-__all__ = ["OFFER", "RECORD", "REMEDY", "Label", "choices", "labels", "read", "without", "write"]
+__all__ = ["OFFER", "RECORD", "REMEDY", "Label", "choices", "label_name", "labels", "read", "write"]
 
 OFFER = "robustcomp.choices"
 """Key in the server's message: present if the server reads `RECORD`."""
 
 RECORD = "robustcomp.choice"
 
+_LABEL_KEY = "robustcomp.label"
+"""Key in the app's own config: the name of the label, unless that is "cluster"."""
+
 REMEDY = (
     "If the node chooses among several, send models like initial_arrays in records such as 'cluster-0' and 'cluster-1', "
-    "reply with the chosen number in a metric, and override aggregate_train"
+    "override aggregate_train, and reply with the chosen number in a metric 'cluster'. "
+    f'If that metric has another name, add config["{_LABEL_KEY}"] = "its name" in configure_train'
 )
 
 
@@ -48,25 +52,21 @@ def choices(content: RecordDict) -> dict[str, ArrayRecord]:
     return found[0] if len(found) == 1 else {}
 
 
-def labels(reply: RecordDict, choice: str) -> set[Label]:
-    """Return the entries of a reply's metric and config records that name a ``choice``."""
+def label_name(content: RecordDict) -> str:
+    """Return the name of the entry in which the replies to a server's message say what they have chosen."""
+    return str(offered(content, _LABEL_KEY) or "cluster")
+
+
+def labels(reply: RecordDict, choice: str, names: Collection[str]) -> set[Label]:
+    """Return the entries of a reply's metric and config records that have one of these ``names``, and name a ``choice``."""
     number = _number_in(choice)
     return {
         Label(type(record).__name__, key, name)
         for key, record in reply.items()
         if not isinstance(record, ArrayRecord) and not key.startswith("robustcomp.")
         for name, value in record.items()
-        if not isinstance(value, bool) and value in (choice, number, int(number))
+        if name in names and not isinstance(value, bool) and value in (choice, number, int(number))
     }
-
-
-def without(reply: RecordDict, labels: Iterable[Label]) -> RecordDict:
-    """Return a copy of a reply that has no entry in the places of these ``labels``."""
-    copied = private_copy(reply)
-    for label in labels:
-        if label.record in copied:
-            copied[label.record].pop(label.name, None)
-    return copied
 
 
 def write(reply: RecordDict, choice: str) -> None:

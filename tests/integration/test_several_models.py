@@ -26,9 +26,9 @@ FIRST = {"w": drawn(0), "bn.running_mean": np.zeros(4, "f4"), "steps": np.array(
 class Clustered(FedAvg):
     """The nodes' ``groups`` have a model each. In every round, each takes a share ``mixing`` of the mean of all."""
 
-    def __init__(self, groups, mixing=0.0):
+    def __init__(self, groups, mixing=0.0, decay=1.0):
         super().__init__(fraction_evaluate=0.0)
-        self.groups, self.mixing = groups, mixing
+        self.groups, self.mixing, self.decay = groups, mixing, decay
         self.models = [{**FIRST, "w": drawn(0, group)} for group in range(max(groups) + 1)]
 
     def configure_train(self, server_round, arrays, config, grid):
@@ -43,7 +43,7 @@ class Clustered(FedAvg):
             if members := [each for each in replies if self.group_of[each.metadata.src_node_id] == group]:
                 self.models[group] = values(super().aggregate_train(server_round, members)[0])
         mean = np.mean([model["w"] for model in self.models], axis=0)
-        self.models = [model | {"w": model["w"] + self.mixing * (mean - model["w"])} for model in self.models]
+        self.models = [model | {"w": self.decay * model["w"] + self.mixing * (mean - model["w"])} for model in self.models]
         return record(self.models[0]), None
 
 
@@ -60,9 +60,9 @@ def training(groups, attackers=(), factor=-1.0):
     return train
 
 
-def errors(groups, settings, *, rounds=10, mixing=0.0, **attack):
+def errors(groups, settings, *, rounds=10, mixing=0.0, decay=1.0, **attack):
     app = App(training(groups, **attack), len(groups), settings)
-    app.run(strategy := Clustered(groups, mixing), FIRST, rounds)
+    app.run(strategy := Clustered(groups, mixing, decay), FIRST, rounds)
     return [float(np.std(model["w"] - drawn(1, group))) for group, model in enumerate(strategy.models)], app
 
 
@@ -98,26 +98,29 @@ def test_a_smaller_group_of_enough_nodes_is_defended_too():
     assert errors(groups, {}, attackers=[9])[0][1] < 2 * errors(groups, None)[0][1]
 
 
-@pytest.mark.parametrize("mixing", [0.02, 0.5, 1.0])
-def test_once_the_strategy_mixes_the_models_all_updates_are_compared(mixing, caplog):
-    caplog.set_level(logging.INFO, "flwr")
-    _, app = errors([0] * 8 + [1] * 2, {}, mixing=mixing, attackers=(8, 9), factor=1e6, rounds=3)
-    first, second, _ = app.strategy.reports
-    assert max(first.survived[node] for node in sorted(first.survived)[8:]) < 1e-5
-    assert set(second.trimmed) == set(sorted(second.norms)[8:])
-    assert all(abs(model["bn.running_mean"]).max() < 10 and np.std(model["w"]) < 3 for model in app.strategy.models)
-    assert caplog.text.count("mixes the models") == 1
+@pytest.mark.parametrize("step", [{"decay": 0.995}, {"decay": 0.9}, {"mixing": 0.02}, {"mixing": 0.3}], ids=str)
+def test_a_small_group_trains_as_under_plain_flower_whatever_the_strategy_does_to_its_models(step):
+    groups = [0] * 9 + [1] * 3
+    ours, _ = errors(groups, {}, **step)
+    np.testing.assert_allclose(ours, errors(groups, None, **step)[0], atol=0.05)
 
 
-@pytest.mark.parametrize("mixing", [0.0, 0.5])
+def test_a_strategy_that_mixes_its_models_gets_a_small_groups_updates_clipped():
+    _, app = errors([0] * 8 + [1] * 2, {}, mixing=1.0, attackers=(8, 9), factor=1e6, rounds=3)
+    for report in app.strategy.reports:
+        kept = [report.survived[node] * report.norms[node] for node in sorted(report.norms)]
+        assert max(kept[8:]) <= 2.001 * max(report.norms[node] for node in sorted(report.norms)[:8])
+    assert all(abs(model["bn.running_mean"]).max() < 10 for model in app.strategy.models)
+
+
 @pytest.mark.parametrize("stop", [1, 3])
-def test_a_resumed_run_with_groups_ends_at_the_same_models(tmp_path, mixing, stop):
+def test_a_resumed_run_with_groups_ends_at_the_same_models(tmp_path, stop):
     groups = [0] * 5 + [1] * 4 + [2] * 2
 
     def run(folder, *rounds):
         for last in rounds:
             app = App(training(groups, attackers=[0, 5]), len(groups), {})
-            app.run(Clustered(groups, mixing), FIRST, last, wrap=lambda strategy: Checkpointed(strategy, tmp_path / folder))
+            app.run(Clustered(groups), FIRST, last, wrap=lambda strategy: Checkpointed(strategy, tmp_path / folder))
         return [model["w"] for model in pickle.loads(pickle.dumps(app.strategy)).models]
 
     np.testing.assert_array_equal(run("whole", 5), run("resumed", stop, 5))
@@ -191,13 +194,12 @@ def errors_of_choosing(groups, settings, label=int, outer=(), **attack):
 
 @pytest.mark.parametrize("label", [int, float, "config", "record"])
 @pytest.mark.parametrize("seed", range(effort(2, 20)))
-def test_nodes_that_choose_their_model_train_as_under_plain_flower(seed, label, caplog):
-    caplog.set_level(logging.INFO, "flwr")
+def test_nodes_that_choose_their_model_train_as_under_plain_flower(seed, label):
     rng = np.random.default_rng(seed)
     sizes = [int(rng.integers(5, 9)), int(rng.integers(1, 3)), *rng.integers(2, 5, seed % 2).tolist()]
     groups = rng.permutation(np.repeat(rng.permutation(len(sizes)), sizes)).tolist()
     ours, app = errors_of_choosing(groups, {}, label)
-    assert not app.rejections and "mixes the models" not in caplog.text
+    assert not app.rejections
     np.testing.assert_array_less(ours, 1.5 * errors_of_choosing(groups, None, label)[0])
     assert [model["bn.running_mean"][0] for model in app.strategy.models] == pytest.approx(range(1, len(ours) + 1))
 
@@ -231,13 +233,12 @@ def test_attackers_among_nodes_that_choose_gain_nothing_against_the_large_group(
     assert errors_of_choosing(groups, {}, **attack)[0][0] < 1.2 * errors(groups[:8], {"strategy.trim": 2}, **attack)[0][0]
 
 
-def test_nodes_that_change_their_choice_are_not_taken_for_mixed_models(caplog):
-    caplog.set_level(logging.INFO, "flwr")
+def test_nodes_that_change_their_choice_are_not_rejected():
     groups = [0] * 6 + [1] * 3
     before, after = choosing(groups, int), choosing([1 - group for group in groups], int)
     app = App(lambda node, round_, content: (before if round_ < 8 else after)(node, round_, content), 9, {})
     app.run(Choosing(groups), FIRST, 9)
-    assert not app.rejections and "mixes the models" not in caplog.text
+    assert not app.rejections
 
 
 @pytest.mark.parametrize("label", [int, "config", "record"])
@@ -249,22 +250,45 @@ def test_a_constant_that_happens_to_be_a_models_number_changes_nothing(groups, l
     np.testing.assert_allclose(ours, without, rtol=1e-3)
 
 
-def test_the_remedy_for_a_strategy_that_reads_such_a_constant_works():
-    groups = [1] * 8 + [0] * 2
-
+@pytest.mark.parametrize("groups", [[1] * 8 + [0] * 2, [0] * 9 + [1]], ids=str)
+def test_the_strategy_gets_every_such_constant_even_if_the_models_begin_as_one(groups):
     class Reading(Choosing):
         def aggregate_train(self, server_round, replies):
             replies = list(replies)
-            self.passes = [reply.content["metrics"]["passes"] for reply in replies if not reply.has_error()]
+            self.constants = [(reply.content["metrics"]["epochs"], reply.content["metrics"]["errors"]) for reply in replies]
             return super().aggregate_train(server_round, replies)
 
-    def rejections(passes):
-        app = App(choosing(groups, int, constants={"passes": passes}), 10, {})
-        app.run(Reading(groups), FIRST, 1)
-        return app.rejections
+    strategy = Reading(groups)
+    strategy.models = [FIRST, FIRST]
+    App(choosing(groups, int, constants={"epochs": 1, "errors": 0}), 10, {}).run(strategy, FIRST, 1)
+    assert strategy.constants == [(1, 0)] * 10
 
-    assert ["'passes'" in rejection.detail and "list" in rejection.detail for rejection in rejections(1)] == [True, True]
-    assert not rejections([1])
+
+def test_a_label_of_another_name_is_refused_until_the_config_names_it():
+    groups = [0] * 6 + [1] * 3
+    train = choosing(groups, None)
+
+    class Renamed(Choosing):
+        declared = {}  # noqa: RUF012
+
+        def configure_train(self, server_round, arrays, config, grid):
+            return super().configure_train(server_round, arrays, ConfigRecord(self.declared), grid)
+
+        def aggregate_train(self, server_round, replies):
+            replies = [each for each in replies if each.has_content()]
+            self.group_of = {each.metadata.src_node_id: each.content["metrics"]["team"] for each in replies}
+            return Clustered.aggregate_train(self, server_round, replies)
+
+    def with_team(node, round_, content):
+        records = train(node, round_, content)
+        records["metrics"]["team"] = groups[node]
+        return records
+
+    with pytest.raises(ConfigurationError, match=r"robustcomp\.label"):
+        App(with_team, 9, {}).run(Renamed(groups), FIRST, 1)
+    Renamed.declared = {"robustcomp.label": "team"}
+    App(with_team, 9, {}).run(strategy := Renamed(groups), FIRST, 10)
+    assert all(np.std(model["w"] - drawn(1, k)) < 0.15 for k, model in enumerate(strategy.models))
 
 
 @pytest.mark.parametrize(("names", "label"), [("{}-cluster", int), ("cluster-{}", None)])

@@ -2,7 +2,7 @@
 
 A *group* is the nodes that were sent one model. Nodes with a model of their own form one more group, because a strategy for
 personal models usually mixes their updates. The server cannot see where the app's code puts an update. So it limits what the
-smaller groups send by all nodes' norms and sizes, and compares all updates together once it has seen the models mixed.
+smaller groups send by all nodes' norms and sizes, which still holds if the strategy mixes the models.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from logging import INFO
 from typing import Annotated, NamedTuple, TypeVar
 
 import torch
@@ -25,7 +24,6 @@ from flwr_robustcomp.strategies.core.next_model import finite_norm, new_buffers,
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.core.terms import JoinedTerms, terms_of
 from flwr_robustcomp.strategies.defence.chain import Defence, DefenceResult, States
-from flwr_robustcomp.strategies.defence.mixing import MixingTest
 from flwr_robustcomp.strategies.defence.stage import Notice
 from flwr_robustcomp.strategies.monitoring.deviation import DeviationTally
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
@@ -40,7 +38,7 @@ __all__ = ["GroupedDefence", "has_groups", "load_groups", "save_groups"]
 T = TypeVar("T")
 
 _NAME = "groups"
-"""The key of this module's state among the stages' states, which are those of the largest group."""
+"""The key of the groups' pasts among the stages' states. Those are the largest group's, whose past comes first."""
 
 _RECORD = "robustcomp.groups"
 
@@ -54,7 +52,6 @@ _TOO_SMALL = (
     "\t> too few nodes train one of the models to outvote a Byzantine one: %s. Its updates are only limited in length, "
     "as are those of any other such model (docs/reference/integration.md#several-models)"
 )
-_MIXED = "\t> the strategy mixes the models of its groups, so the defence compares all updates together from now on"
 
 
 class _Past(NamedTuple):
@@ -62,12 +59,6 @@ class _Past(NamedTuple):
 
     nodes: frozenset[int]
     states: States
-
-
-class _State(NamedTuple):
-    is_mixed: bool = False
-    pasts: Sequence[_Past] = ()  # the largest group's comes first
-    test: MixingTest | None = None
 
 
 class _Defended(NamedTuple):
@@ -99,21 +90,16 @@ class GroupedDefence:
         tally: DeviationTally | None = None,
     ) -> DefenceResult:
         """Do as `Defence.run`. The step is the mean of the groups' steps, and each term belongs to its own group's."""
-        state: _State = states.get(_NAME, _State())
+        earlier: Sequence[_Past] = states.get(_NAME, ())
         states = {name: value for name, value in states.items() if name != _NAME}
-        is_mixed = state.is_mixed or (state.test is not None and state.test.shows_mixing(self.groups, round_.layout))
-        groups = [] if is_mixed else self._groups_in(round_)
+        groups = self._groups_in(round_)
         if len(groups) < 2:
-            result = self.defence.run(round_, plan, states, moments, evidence, tally)
-            if not is_mixed:
-                return result
-            notices = [*result.notices, Notice("mixed groups", _MIXED, INFO)]
-            return replace(result, states={**result.states, _NAME: _State(is_mixed=True)}, notices=notices)
+            return self.defence.run(round_, plan, states, moments, evidence, tally)
 
         budget = replace(round_.budget, rounds_down=True)
         attackers = min(max(map(budget.expected, self.defence.trims), default=0), (len(round_) - 1) // 2)
         largest_size = _vouched([update.weight for update in round_.updates], attackers)
-        pasts = [_Past(state.pasts[0].nodes if state.pasts else frozenset(), states), *state.pasts[1:]]
+        pasts = [_Past(earlier[0].nodes if earlier else frozenset(), states), *earlier[1:]]
         defended = []
         next_pasts = []
         for group in groups:
@@ -123,9 +109,8 @@ class GroupedDefence:
             defended.append(self._defend(part, plan, past.states, evidence, is_largest=is_largest))
             next_pasts.append(_Past(past.nodes.difference(round_.nodes) | group.nodes, defended[-1].result.states))
 
-        outcome, steps = _joined(round_, defended, attackers)
-        test = MixingTest.of(groups, steps, round_.layout)
-        next_states = {**next_pasts[0].states, _NAME: _State(pasts=next_pasts, test=test)}
+        outcome = _joined(round_, defended, attackers)
+        next_states = {**next_pasts[0].states, _NAME: next_pasts}
         notices = [notice for group in defended for notice in group.result.notices]
         evidence = _joined_evidence([group.result.evidence for group in defended], outcome.sizes)
         return DefenceResult(outcome, next_states, evidence, notices)
@@ -181,8 +166,8 @@ def _merged(mappings: Iterable[Mapping[int, T]]) -> dict[int, T]:
     return dict(sorted(item for mapping in mappings for item in mapping.items()))
 
 
-def _joined(round_: Round, groups: Sequence[_Defended], attackers: int) -> tuple[Outcome, list[Tensor]]:
-    """Return the outcome of the whole round, and each group's step."""
+def _joined(round_: Round, groups: Sequence[_Defended], attackers: int) -> Outcome:
+    """Return the outcome of the whole round."""
     outcomes = [group.outcome for group in groups]
     counted = _merged(outcome.sizes for outcome in outcomes)
     sizes = sizes_of(round_.updates, counted)
@@ -194,7 +179,6 @@ def _joined(round_: Round, groups: Sequence[_Defended], attackers: int) -> tuple
     survived = _merged(outcome.survived for outcome in outcomes)
     scaled_terms = {}
     buffers: dict[int, Mapping[str, Tensor]] = {}
-    steps = []
     step = torch.zeros(round_.layout.dim, dtype=round_.layout.working_dtype, device="cpu")
     for group in groups:
         kept = [node for node in group.round_.nodes if weights[node] > 0]
@@ -208,10 +192,9 @@ def _joined(round_: Round, groups: Sequence[_Defended], attackers: int) -> tuple
             weights[node] *= share * shortening
             survived[node] = survived.get(node, 1.0) * shortening
         step.add_(group_step, alpha=share)
-        steps.append(group_step)
         buffers |= dict.fromkeys(group.round_.nodes, _buffers_of(group, groups, attackers))
 
-    outcome = replace(
+    return replace(
         outcomes[0],
         step=step,
         weights=[weights[node] for node in round_.nodes],
@@ -226,7 +209,6 @@ def _joined(round_: Round, groups: Sequence[_Defended], attackers: int) -> tuple
         buffers=buffers[groups[0].round_.nodes[0]],
         buffers_by_node=buffers,
     )
-    return outcome, steps
 
 
 def _buffers_of(group: _Defended, groups: Sequence[_Defended], attackers: int) -> Mapping[str, Tensor]:
@@ -264,7 +246,7 @@ def _joined_evidence(by_group: Sequence[Evidence], sizes: Mapping[int, float]) -
 
 
 class _Stored(TypedRecord):
-    is_mixed: bool
+    is_mixed: bool = False  # a part of the format, which nothing reads
     nodes: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(strict=False)] = ()
     groups: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(strict=False)] = ()  # an index for each of the nodes
 
@@ -275,17 +257,15 @@ def _prefix(index: int) -> str:
 
 def save_groups(defence: Defence, states: States) -> RecordDict:
     """Return the records of the groups, apart from the states of the largest."""
-    state: _State | None = states.get(_NAME)
-    if state is None:
+    pasts: Sequence[_Past] = states.get(_NAME, ())
+    if not pasts:
         return RecordDict()
-    members = [(node, index) for index, past in enumerate(state.pasts) for node in sorted(past.nodes)]
+    members = [(node, index) for index, past in enumerate(pasts) for node in sorted(past.nodes)]
     nodes = tuple(node for node, _ in members)
-    stored = _Stored(is_mixed=state.is_mixed, nodes=nodes, groups=tuple(index for _, index in members))
+    stored = _Stored(nodes=nodes, groups=tuple(index for _, index in members))
     records = RecordDict({_RECORD: stored.record()})
-    for index, past in enumerate(state.pasts[1:], start=1):
+    for index, past in enumerate(pasts[1:], start=1):
         records.update({_prefix(index) + name: record for name, record in defence.save(past.states).items()})
-    if state.test is not None:
-        records.update(state.test.save())
     return records
 
 
@@ -301,4 +281,4 @@ def load_groups(defence: Defence, records: RecordDict) -> States:
         prefix = _prefix(index)
         own = {name.removeprefix(prefix): record for name, record in records.items() if name.startswith(prefix)}
         pasts.append(_Past(nodes, defence.load(RecordDict(own))))
-    return {_NAME: _State(stored.is_mixed, pasts, MixingTest.load(records))}
+    return {_NAME: pasts}

@@ -44,8 +44,6 @@ __all__ = ["DenseAggregation"]
 _RETRIES = 2
 """How often a failed aggregation is retried: first excluding replies with missing fields, then those with extra fields."""
 
-_LIKE_A_LABEL = "The server removes an entry that equals the number of another model than the chosen one, so send it in a list"
-
 
 def _named_by(error: Exception | None, odd: Mapping[int, str]) -> dict[int, str]:
     """Return those of the ``odd`` nodes that lack the very entry that the strategy has missed."""
@@ -92,9 +90,6 @@ class DenseAggregation:
             named = {} if narrowed else _named_by(combined.raised, odd)
             why = combined.skipped
             reasons = {node: f"its records differ from most, it {how}, and {why}" for node, how in (named or odd).items()}
-            for update in validated.accepted:
-                if update.choice and update.node_id in named:
-                    reasons[update.node_id] = f"it {named[update.node_id]}, which the strategy reads. {_LIKE_A_LABEL}"
             validated.reject(Reason.RECORDS, reasons)
             shortfall = decoded.post_processor.round_.policy.shortfall(len(validated.accepted), validated.voters)
             if shortfall is not None:
