@@ -16,7 +16,7 @@ def reply(model, examples=10, **records):
 class App:
     """``train(node, round, content)`` returns a reply's records. ``settings`` are keys under robustcomp, or None for Flower."""
 
-    def __init__(self, train, nodes, settings, *, evaluate=None, outer=()):
+    def __init__(self, train, nodes, settings, *, evaluate=None, outer=(), inner=()):
         self.is_plain = settings is None
         self.config = {f"robustcomp.{key}": value for key, value in {"strategy.seed": 0, **(settings or {})}.items()}
         self.bytes = 0
@@ -35,7 +35,7 @@ class App:
 
             return handle
 
-        app = ClientApp(mods=[count] if self.is_plain else [count, *outer, configured_mod])
+        app = ClientApp(mods=[count, *inner] if self.is_plain else [count, *outer, configured_mod, *inner])
         app.train()(handler(train))
         app.evaluate()(handler(evaluate))
         self.grid = InProcessGrid(app, nodes, run_config=self.config)

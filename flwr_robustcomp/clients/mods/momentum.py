@@ -12,6 +12,7 @@ from flwr_robustcomp.clients.state.node_vector import NodeVector
 from flwr_robustcomp.clients.update import Reply, dense_update, with_update
 from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.wire.protocol import client_momentum
 
 __all__ = ["MOMENTUM", "ClientMomentum", "momentum_step"]
 
@@ -35,7 +36,7 @@ class ClientMomentum(TrainingMod):
     Notes
     -----
     List this mod last, so that attacks and the compressor see m. The first round sends m_1 = x_1, because starting from zero
-    would shrink the first steps.
+    would shrink the first steps. The reply tells the server of the momentum, so that the default adds none of its own.
 
     Examples
     --------
@@ -64,6 +65,7 @@ class ClientMomentum(TrainingMod):
         x, buffers = dense_update(exchange.layout, exchange.model, exchange.arrays, self.reply)
         (kept,) = self.mix(x[None], [context.state])
         context.state[MOMENTUM.record] = kept
+        exchange.answer.content.update(client_momentum.declaration(self.beta))
         exchange.write(with_update(exchange.layout, exchange.model, x, buffers | self.exact_arrays(exchange), self.reply))
 
     def mix(self, rows: Tensor, states: Sequence[RecordDict]) -> list[ArrayRecord]:

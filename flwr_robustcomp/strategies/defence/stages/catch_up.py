@@ -34,6 +34,9 @@ _ROUNDING = 0.1
 _EARLY_MARGIN = 3.0
 """Updates agree most in the first round. So nodes below this multiple of ``cancelling`` there cancel from the start."""
 
+_BUILDING_UP = 1.35
+"""A momentum beta that starts from zero makes the second update about 1 + beta times as long as the first."""
+
 
 class _Step(NamedTuple):
     vector: SumByArray
@@ -45,6 +48,7 @@ class _Step(NamedTuple):
 class _State(NamedTuple):
     skew: EarlyMean = EarlyMean()
     last: _Step | None = None
+    first_norms: tuple[float, ...] = ()  # the median norms of the first two rounds
 
 
 @dataclass(frozen=True)
@@ -70,6 +74,9 @@ class CatchUp(Stage):
     - until later rounds have continued the first step by half of its length, which they do not after an exact local solver;
     - from the second mean in a row that opposes the last step, because the model has passed the optimum. One may do so by
       chance, and among sampled nodes two. This is the restart of O'Donoghue and Candes (2015), with that patience;
+    - if the nodes keep a momentum across rounds, because the two together oscillate. Most of them then say so, as
+      `ClientMomentum` does, or the median norm grows by over a third from the first round to the second. The mean is
+      still stretched. A warm-up of the learning rate looks the same;
     - under a server optimiser, or if the model is not where the last step led, because the app's code takes its own steps;
     - in a model with running statistics, which attackers could leave behind the weights;
     - in asynchronous rounds, or if the nodes replace arrays, as under SCAFFOLD.
@@ -107,23 +114,29 @@ class CatchUp(Stage):
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
         """Lengthen the step. The state holds the skew, and the last step while the gain can be above 1."""
         round_ = survivors.round_
+        last = _last_step(state, round_.layout)
+        state = state._replace(last=None)
         if survivors.directions is None or not survivors.context.plain_steps or round_.has_statistics:
-            return survivors, _State(state.skew)
+            return survivors, state
+        if len(state.first_norms) < 2:
+            median_norm = float(np.median(survivors.full_lengths / round_.inflations))
+            state = state._replace(first_norms=(*state.first_norms, median_norm))
         round_skew = _skew(survivors, survivors.expected(self.trim))
-        skew = state.skew.after(min(round_skew, self.most_lag))
-        lag = skew.value
+        state = state._replace(skew=state.skew.after(min(round_skew, self.most_lag)))
+        lag = state.skew.value
         if survivors.context.sampled:
             lag = min(lag**2, self.most_lag)
         shortfall = min(_shortfall(survivors), self.most_lag)
         wanted_gain = max(survivors.directions.dispersion, lag**self.exponent, shortfall)
         if wanted_gain <= 1 or not survivors.weights.any():
-            return survivors, _State(skew)
+            return survivors, state
         lost_pace = max(lag, shortfall)
         gain = float(np.clip(lost_pace**self.exponent * self._cancellation(survivors.directions), 1, wanted_gain))
+        if _nodes_have_momentum(round_, state.first_norms):
+            gain = 1.0
 
         layout = round_.layout
         mean = clipped_sum(survivors).by_array(layout.shapes)
-        last = _last_step(state, layout)
         opposed = 0
         if last is None:
             progress = -_square(mean) / 2
@@ -143,8 +156,8 @@ class CatchUp(Stage):
         step = SumByArray([array.lasting() for array in clipped_sum(survivors).by_array(layout.shapes).arrays])
         end = _position(round_, step) - survivors.context.step_size * _square(step)
         if not math.isfinite(end + progress):
-            return survivors, _State(skew)
-        return survivors, _State(skew, _Step(step, end, progress, opposed))
+            return survivors, state
+        return survivors, state._replace(last=_Step(step, end, progress, opposed))
 
     def _cancellation(self, directions: Directions) -> float:
         """Return a factor that is above 1 if the round's updates cancel. Their cosines tell that for any number of nodes."""
@@ -167,22 +180,36 @@ class CatchUp(Stage):
         return bound
 
     def save(self, state: _State) -> RecordDict:
-        """Serialise the skew and the last step for a checkpoint."""
-        if state.last is None:
-            return super().save({"skew": state.skew})
-        return super().save({"skew": state.skew, **state.last._asdict(), "vector": state.last.vector.dense().numpy()})
+        """Serialise the skew, the first norms and the last step for a checkpoint."""
+        arrays: dict[str, object] = {"skew": state.skew}
+        if state.first_norms:
+            arrays["first_norms"] = state.first_norms
+        if state.last is not None:
+            arrays |= {**state.last._asdict(), "vector": state.last.vector.dense().numpy()}
+        return super().save(arrays)
 
     def load(self, records: RecordDict) -> _State:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
         state = super().load(records)
         if not state:
             return _State()
+        norms = state.pop("first_norms", np.zeros(0))
+        self.finite({"first_norms": norms}, first_norms=(min(norms.size, 2),))
+        first_norms = tuple(norms.tolist())
         if "vector" not in state:
-            return _State(EarlyMean(*self.finite(state, skew=(3,))["skew"].tolist()))
+            return _State(EarlyMean(*self.finite(state, skew=(3,))["skew"].tolist()), None, first_norms)
         self.finite(state, signed=_Step._fields, skew=(3,), vector=(state["vector"].size,), end=(), progress=(), opposed=())
         vector = SumByArray.of(state["vector"], (state["vector"].shape,))
         last = _Step(vector, float(state["end"]), float(state["progress"]), int(state["opposed"]))
-        return _State(EarlyMean(*state["skew"].tolist()), last)
+        return _State(EarlyMean(*state["skew"].tolist()), last, first_norms)
+
+
+def _nodes_have_momentum(round_: Round, first_norms: tuple[float, ...]) -> bool:
+    """Whether most nodes declare a momentum, or one has built up over the first two rounds."""
+    declaring = sum(update.has_momentum for update in round_.updates)
+    if 2 * declaring > len(round_):
+        return True
+    return len(first_norms) == 2 and first_norms[1] > _BUILDING_UP * first_norms[0] > 0
 
 
 def _skew(survivors: Survivors, trim: int) -> float:
