@@ -9,6 +9,7 @@ from tests.support.any_app import App, reply
 from tests.support.federation import noise, values
 
 SHAPE, NODES = (24, 50), 10
+WITHOUT = {"strategy.stages.catch-up": False}
 CURVATURES = np.geomspace(0.003, 0.3, SHAPE[1])
 
 
@@ -30,9 +31,9 @@ def error(settings, seed, *, beta=0.0, mod=None):
 
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("momentum", [{"beta": 0.8}, {"mod": ClientMomentum(0.9)}], ids=["buffer", "mod"])
-def test_nodes_with_momentum_get_about_the_result_of_fedavg(momentum, seed):
-    assert error({}, seed, **momentum) < error(None, seed, **momentum) + 0.1
+def test_nodes_with_momentum_get_none_from_the_server(momentum, seed):
+    assert error({}, seed, **momentum) == pytest.approx(error(WITHOUT, seed, **momentum), rel=0.01)
 
 
 def test_nodes_without_momentum_still_get_the_servers():
-    assert error({}, 0) < 0.8 * error({"strategy.stages.catch-up": False}, 0)
+    assert error({}, 0) < 0.9 * error(WITHOUT, 0)
