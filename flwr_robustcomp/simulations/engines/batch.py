@@ -46,6 +46,7 @@ from flwr_robustcomp.simulations.problems.base import BatchedProblem, draws_mini
 from flwr_robustcomp.simulations.scenario.setup import Setup, setup_of
 from flwr_robustcomp.wire.downlink.records import HELD, has_downlink
 from flwr_robustcomp.wire.flower.containers import content_of, record_of
+from flwr_robustcomp.wire.protocol import client_momentum
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = ["Batch", "BatchClientApp", "train_batch"]
@@ -206,6 +207,8 @@ def _answer(
             records: dict[str, ConfigRecord] = {}
             if privacy is not None:
                 records.update(privacy.account(privacy.cost * cast(int, states[i][privacy.record]["replies"])))
+            if mods.momentum is not None:
+                records.update(client_momentum.declaration(mods.momentum.beta))
             if order is not None:
                 records[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(order): packed.norms[j]})
             if (received := arrived[i]) is not None:

@@ -471,6 +471,8 @@ class Update:
         The bytes that lossless compression saved in the other ArrayRecords, by their names.
     choice : str
         The name of the model that the node trained, if it could choose (`wire.choice`).
+    has_momentum : bool
+        Whether the node says that its update is a moving average over rounds.
     untouched : dict of str to Padding
         The slices of each quantised array, other than rows, that training has not changed (`packing.untouched`).
     """
@@ -492,6 +494,7 @@ class Update:
     model_bytes: int = 0
     deflated: dict[str, int] = field(default_factory=dict)
     choice: str = ""
+    has_momentum: bool = False
     untouched: dict[str, Padding] = field(default_factory=dict)
 
 

@@ -265,6 +265,7 @@ class UpdateReceiver:
             personal=personal,
             groups=[Group(nodes, personal.get(min(nodes, default=0), shared).model) for nodes in groups],
             choices={node: {name: by_model[id(model)] for name, model in named.items()} for node, named in choices.items()},
+            labels={wire.choice.label_name(message.content) for message in sent if message.metadata.dst_node_id in choices},
             without_model={message.metadata.dst_node_id for message in passing},
             other_records=tuple(beside),
             has_correction=any(_is_shaped_like(record, common) for record in beside.values()),

@@ -52,6 +52,7 @@ from flwr_robustcomp.strategies.report import Reason, Rejection
 from flwr_robustcomp.wire.flower import LOG, Metadata, with_content
 from flwr_robustcomp.wire.flower.containers import content_of, records_in
 from flwr_robustcomp.wire.privacy import Spent
+from flwr_robustcomp.wire.protocol import client_momentum
 
 __all__ = [
     "Group",
@@ -71,7 +72,6 @@ class Group(NamedTuple):
 
     nodes: frozenset[int]
     model: Mapping[str, Tensor]
-    is_chosen: bool = False
 
 
 @dataclass(frozen=True)
@@ -338,6 +338,7 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
         model_bytes=sum(map(len, wire.npy.each_stored(size.array_records[key]))),
         deflated=deflated,
         choice=choice,
+        has_momentum=client_momentum.RECORD in message.content,
     )
 
 
@@ -372,7 +373,8 @@ def _packed_integers(arrays: ArrayRecord, expected: RoundRequest) -> ArrayRecord
 
 def _without_model(message: Message, arrays: ArrayRecord) -> Message:
     """Return a copy of a reply without the model and the plugin's records, so that their bytes can be freed."""
-    ours = (wire.NORM_RECORD, wire.exact.RECORD, wire.release.RECORD, wire.choice.RECORD, wire.privacy.RECORD)
+    ours = {wire.NORM_RECORD, wire.exact.RECORD, wire.release.RECORD, wire.privacy.RECORD}
+    ours |= {wire.choice.RECORD, client_momentum.RECORD}
     rest = {name: record for name, record in message.content.items() if record is not arrays and name not in ours}
     return with_content(message, content_of(rest))
 
