@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
@@ -17,6 +17,7 @@ from flwr_robustcomp.compressors.coding.values import as_numpy, as_view, distanc
 from flwr_robustcomp.compressors.packing.exact import is_non_negative
 from flwr_robustcomp.strategies.core.draft import Draft
 from flwr_robustcomp.strategies.core.next_model import agreed_ties, finite_norm, is_finite_model, project
+from flwr_robustcomp.strategies.core.remainders import Remainders, label_of, needs_remainder
 from flwr_robustcomp.strategies.core.round import NextModel, Round
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.npy import record_of
@@ -45,12 +46,15 @@ class PostProcessor:
         range, and under differential privacy a median's sensitivity differs from the mean's.
     radius : float or None
         The radius of the l2 ball about the origin that the model is projected onto.
+    remainders : Remainders
+        What rounding has taken from ``start``, if it has arrays in half precision.
     """
 
     round_: Round
     start: Mapping[str, Tensor]
     trim: int | None
     radius: float | None = None
+    remainders: Remainders = field(default_factory=Remainders)
 
     def __call__(
         self,
@@ -79,7 +83,9 @@ class PostProcessor:
         if self.radius is not None:
             arrays = self._projected(arrays)
         draft = draft or Draft()
-        step = self._put_repaired(draft, ((name, array) for name, array in arrays if name not in buffers), pruned=pruned)
+        remainders: dict[str, Tensor] = {}
+        others = ((name, array) for name, array in arrays if name not in buffers)
+        step = self._put_repaired(draft, remainders, others, pruned=pruned)
         if step is None:
             return None
         finished = {name: wire.to_array(tensor) for name, tensor in buffers.items()} | draft.finish()
@@ -87,25 +93,33 @@ class PostProcessor:
             if name in finished and source in finished and finished[name].shape == finished[source].shape:
                 finished[name] = copy.copy(finished[source])
         model = record_of((name, finished[name]) for name in layout.order)
-        return NextModel(wire.for_app(model, layout.app_dtypes), step)
+        return NextModel(wire.for_app(model, layout.app_dtypes), step, remainders)
 
-    def _put_repaired(self, draft: Draft, arrays: Iterable[tuple[str, Tensor]], *, pruned: bool) -> float | None:
-        """Put the repaired arrays into the draft. Return how far the compressed ones have moved; None if one is not finite."""
+    def _put_repaired(
+        self, draft: Draft, remainders: dict[str, Tensor], arrays: Iterable[tuple[str, Tensor]], *, pruned: bool
+    ) -> float | None:
+        """Fill the draft and its ``remainders``. Return how far the compressed arrays have moved; None if one is not finite."""
         distances = []
         for name, combined in arrays:
-            repaired = self._repaired(name, combined, pruned=pruned)
+            before = self.start[name]
+            if needs_remainder(before, combined):
+                rounded, remainder = self.remainders.rounded(name, before, combined)
+            else:
+                rounded, remainder = in_dtype_of(before, combined), None
+            repaired = self._repaired(name, rounded, pruned=pruned)
             if repaired is None:
                 return None
             after, moved = repaired
             draft.put(name, after)
+            if remainder is not None and after is rounded:
+                remainders[label_of(name, after)] = remainder
             if name in self.round_.layout.numbers:
                 distances.append(moved)
         return math.hypot(*distances)
 
-    def _repaired(self, name: str, combined: Tensor, *, pruned: bool) -> tuple[Tensor, float] | None:
+    def _repaired(self, name: str, after: Tensor, *, pruned: bool) -> tuple[Tensor, float] | None:
         """Return an array of the next model, and how far its finite entries have moved; None if it is not finite."""
         before = self.start[name]
-        after = in_dtype_of(before, combined)
         if not after.is_floating_point():
             return after, 0.0
         moved = distance(as_view(after), as_view(before))

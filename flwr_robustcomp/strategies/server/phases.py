@@ -23,6 +23,7 @@ from flwr_robustcomp.strategies.core.next_model import (
     weighted_mean,
 )
 from flwr_robustcomp.strategies.core.post_processing import PostProcessor
+from flwr_robustcomp.strategies.core.remainders import Remainders
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
 from flwr_robustcomp.strategies.hosting import Combined
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
@@ -200,7 +201,7 @@ def _with_outcome(report: RoundReport, round_: Round, outcome: Outcome, trim: in
     )
 
 
-def select(replies: Replies, round_: Round, outcome: Outcome | None) -> AcceptedUpdates:
+def select(replies: Replies, round_: Round, outcome: Outcome | None, remainders: Remainders) -> AcceptedUpdates:
     """Return the combiner's input: the updates that the defence kept, clipped when they are read.
 
     This also chooses the model that the step starts from, its repairs, and any buffers that no stage has set.
@@ -214,7 +215,8 @@ def select(replies: Replies, round_: Round, outcome: Outcome | None) -> Accepted
         sizes: dict[int, Any] = {update.node_id: update.metrics[request.weight_key] for update in round_.updates}
         if replies.plan.adds_noise:  # which fits equal weights
             sizes = sizes_of(round_.updates, {})
-        return AcceptedUpdates(replies.validated, request, PostProcessor(round_, start, trim), sizes, plan.step_size)
+        repairs = PostProcessor(round_, start, trim, remainders=remainders)
+        return AcceptedUpdates(replies.validated, request, repairs, sizes, plan.step_size)
 
     kept = {node: weight for node, weight in zip(round_.nodes, outcome.weights, strict=True) if weight > 0}
     sizes = sizes_of(round_.updates, outcome.sizes)
@@ -229,7 +231,7 @@ def select(replies: Replies, round_: Round, outcome: Outcome | None) -> Accepted
         if plan.believes_sizes and kept and not plan.trim and not plan.stage_trims:
             weights = outcome.weights
         buffers = new_buffers(round_.updates, round_.layout, start, weights)
-    repairs = PostProcessor(round_, start, trim, plan.radius)
+    repairs = PostProcessor(round_, start, trim, plan.radius, remainders)
     unanimous = plan.root_sets_weights and plan.has_rule
     return KeptUpdates(replies.validated, request, repairs, sizes, outcome.step_size, outcome, buffers, unanimous)
 
