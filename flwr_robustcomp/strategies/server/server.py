@@ -18,6 +18,7 @@ from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.bits.controller import BitController, BitRate, Observed, Signals, Step
 from flwr_robustcomp.strategies.bits.savings import Savings
 from flwr_robustcomp.strategies.core.moves import measure_moves
+from flwr_robustcomp.strategies.core.remainders import Remainders
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
 from flwr_robustcomp.strategies.defence.groups import GroupedDefence, has_groups
 from flwr_robustcomp.strategies.defence.stage import log_new
@@ -92,6 +93,7 @@ class Server:
     bits: BitController = field(init=False)
     plan: RoundPlan = field(init=False, default=RoundPlan())  # of the latest training round
     stage_states: StageStates = field(init=False, default=StageStates())
+    remainders: Remainders = field(init=False, default_factory=Remainders)
     logged: set[str] = field(init=False, default_factory=set)  # the topics of the defence's notices so far
     metric_bound = MetricBound()  # of the latest aggregation
 
@@ -198,9 +200,11 @@ class Server:
                 report = report_defence(replies, round_, outcome)
                 self._note_moves(replies, round_, outcome)
 
-            updates = select(replies, round_, outcome)
+            updates = select(replies, round_, outcome, self.remainders)
             aggregate_norm = self._aggregate_norm(updates)  # before the next model takes the aggregate's place
             combined = self._combine(updates, replies.trim)
+            if combined.model is not None:
+                self.remainders = Remainders(combined.model.remainders)
             self._choose_bits(replies, self._step(combined.model, outcome, updates.step_size))
             self._note_gain(updates, combined.model, aggregate_norm)
             result = finish(replies, report, outcome, combined)
@@ -380,7 +384,7 @@ class Server:
     def save(self) -> RecordDict:
         """Return the records that the parts save. The strategy adds those of the defence and of the app's strategy."""
         records = RecordDict()
-        for part in (self.transport.history, self.transport.downlink_encoder, self.bits.rate):
+        for part in (self.transport.history, self.transport.downlink_encoder, self.bits.rate, self.remainders):
             records.update(part.save())
         return records
 
@@ -388,10 +392,12 @@ class Server:
         """Go on from the records of `save`. Every part loads first, so a `ConfigurationError` changes nothing."""
         transport = self.transport
         rate = BitRate.load(records)
+        remainders = Remainders.load(records)
         history = transport.history.load(records)
         downlink = transport.downlink_encoder.load(records)
 
         self.bits = BitController(transport.packing, rate)
+        self.remainders = remainders
         transport.history.resume(history)
         transport.downlink_encoder.resume(downlink)
 
