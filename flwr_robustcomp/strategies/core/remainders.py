@@ -5,7 +5,6 @@ The mean of the nodes' steps is often below half the spacing of bfloat16 or floa
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Self
 
@@ -38,24 +37,26 @@ def label_of(name: str, array: Tensor) -> str:
     return f"{fingerprint(array):x}:{name}"
 
 
-@dataclass(frozen=True)
+@dataclass
 class Remainders:
     """What rounding has taken from the arrays of the latest model, by `label_of`."""
 
-    by_label: Mapping[str, Tensor] = field(default_factory=dict)
+    by_label: dict[str, Tensor] = field(default_factory=dict)
 
     @np.errstate(over="ignore", invalid="ignore")
     def rounded(self, name: str, before: Tensor, combined: Tensor) -> tuple[Tensor, Tensor | None]:
         """Return ``combined`` plus the remainder of ``before``, rounded to that array's dtype, and the new remainder if any.
 
-        An entry that has not moved, or has become zero, takes no remainder.
+        The old remainder is used up, and the new one takes its memory. An entry that has not moved, or has become zero,
+        takes no remainder.
         """
         dtype = dtype_name(before.dtype)
         after = np.empty(before.shape, numpy_dtype(dtype))
-        remainder = np.zeros(before.shape, numpy_dtype(_DTYPE))
-        carried = self.by_label.get(label_of(name, before))
-        if carried is not None and carried.shape == before.shape:
-            remainder[...] = as_view(carried)
+        carried = self.by_label.pop(label_of(name, before), None)
+        if carried is not None and (carried.shape, dtype_name(carried.dtype)) == (before.shape, _DTYPE):
+            remainder = as_view(carried)
+        else:
+            remainder = np.zeros(before.shape, numpy_dtype(_DTYPE))
         for start, aim, result, rest in bands(as_view(before), as_view(combined), after, remainder):
             is_still = aim == widened(start)
             total = np.where(is_still | (aim == 0), aim, aim + widened(rest))

@@ -306,7 +306,7 @@ class NextModel:
 
     arrays: ArrayRecord
     step: float | None
-    remainders: Mapping[str, Tensor] = field(default_factory=dict)  # of rounding to half precision, as in `Remainders`
+    remainders: dict[str, Tensor] = field(default_factory=dict)  # of rounding to half precision, as in `Remainders`
 
 
 @dataclass(frozen=True)

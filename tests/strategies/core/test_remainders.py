@@ -35,9 +35,9 @@ def test_the_model_is_the_rounded_sum_of_all_steps(dtype):
 def test_still_pruned_infinite_and_swapped_weights_take_no_remainder(dtype):
     start = torch.tensor([1.0, 1.0, -torch.inf], dtype=dtype)
     model, remainders = after_step(Remainders(), start, 0.49 * torch.finfo(dtype).eps)
-    assert after_step(remainders, model, torch.tensor([0.0, -1.0, 0.0]))[0].tolist() == [1, 0, -torch.inf]
     swapped = torch.full((3,), 2.0**-10, dtype=dtype)
     assert after_step(remainders, swapped, 2.0**-10)[0].tolist() == [2.0**-9] * 3
+    assert after_step(remainders, model, torch.tensor([0.0, -1.0, 0.0]))[0].tolist() == [1, 0, -torch.inf]
 
 
 def nudge(model, node, round_):
