@@ -97,7 +97,7 @@ def test_replies_that_are_updates_draw_the_advice(compressor, updating, advised,
     def fit(model, node, round_):
         return {name: (node >= updating) * x + 0.01 * noise(3, shape=x.shape) for name, x in model.items()}
 
-    run(fit, ByRank([32] * 6), compressor=compressor)
+    run(fit, ByRank([32] * 6), compressor=compressor, reply="weights")
     assert ("robustcomp.reply" in caplog.text) == advised
 
 

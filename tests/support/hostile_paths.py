@@ -127,9 +127,9 @@ class OldWeighted(old.FedAvg):
 
 def _accounted(wrapper: Any) -> Any:
     """Flower accounts only for positive noise. This much is below the precision of the model."""
-    sampling = serverapp.SamplingMethod.NO_AMPLIFICATION
+    neighbours, sampling = serverapp.NeighboringRelation.ADD_OR_REMOVE_ONE, serverapp.SamplingMethod.NO_AMPLIFICATION
     accountant = SimpleNamespace(
-        config=SimpleNamespace(sampling_method=sampling, population_size=NODES, max_epsilon=None),
+        config=serverapp.PrivacyConfig(1e-5, NODES, neighbours, sampling),
         compose=lambda event: None,
         get_privacy_spent=lambda: SimpleNamespace(epsilon=1.0, delta=1e-5, num_releases=1),
     )
