@@ -51,6 +51,7 @@ __all__ = [
     "is_replaced",
     "is_small_model",
     "keeps_non_finite",
+    "least_sampled_energy",
     "mean_square_step",
     "moving_sums",
     "possible_statistics",
@@ -283,9 +284,17 @@ def _sampled(before: npt.NDArray[Any], after: npt.NDArray[Any], most: int | None
 
 def mean_square_step(before: Values, after: Values) -> float:
     """Estimate the mean square of an array's update, without its largest sixteenth, so that outliers cannot raise it."""
-    old, new = _sampled(before, after)
-    squares = np.sort(np.square(new - old))
-    return float(squares[: len(squares) * 15 // 16].mean())
+    old, new = _sampled(before, after, most=512)
+    count = old.size * 15 // 16
+    return float(np.partition(np.square(new - old), count)[:count].sum()) / count
+
+
+def least_sampled_energy(before: Values, after: Values, axis: int) -> float:
+    """Return a lower bound on the squared L2 norm of the update in any slice along an axis, from a few entries of each."""
+    starts, offsets = _line_places(after.shape, (axis,))
+    places = starts[:, None] + offsets[:: 1 if len(starts) <= _LINE_SAMPLE else 4]
+    steps = after.take(places).astype(np.float64) - before.take(places).astype(np.float64)
+    return float(np.einsum("ij,ij->i", steps, steps).min())
 
 
 def fragility(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2) -> Fragility:
@@ -363,7 +372,7 @@ def _drowns_a_line(before: Values, after: Values, axes: tuple[int, ...], noise: 
     """
     starts, offsets = _line_places(after.shape, axes)
     places = starts[:, None] + offsets  # (lines, sample)
-    new = after.take(places).astype(np.float32)
+    new = after.take(places).astype(np.float32, copy=False)
     sizes = _root_mean_squares(new)
     if not np.count_nonzero(sizes < min(_NEAR_NOISE * noise, _SMALL_LINE * sizes.max())):
         return False
@@ -497,10 +506,13 @@ def _drowns_idle_lines(
     places = starts[lines, None] + offsets
     old = before.take(places).astype(np.float64)
     new = after.take(places).astype(np.float64)
-    sizes = _root_mean_squares(old)
     losses = 1 - np.vecdot(new, old) / np.vecdot(old, old)
+    decays_alike = abs(losses / (1 - factors) - 1) < _SAME_LOSS
+    if not decays_alike.any():
+        return False
+    sizes = _root_mean_squares(old)
     other_steps = _root_mean_squares(new - factors[:, None] * old)
-    is_idle = (abs(losses / (1 - factors) - 1) < _SAME_LOSS) & (other_steps < _IDLE_STEP * losses * sizes)
+    is_idle = decays_alike & (other_steps < _IDLE_STEP * losses * sizes)
     if not is_idle.any():
         return False
     factors = factors[is_idle]

@@ -8,14 +8,14 @@ from __future__ import annotations
 import numpy as np
 
 from flwr_robustcomp.compressors.arraywise.form import QUIET
-from flwr_robustcomp.compressors.coding.values import Values
-from flwr_robustcomp.compressors.packing.exact import mean_square_step
+from flwr_robustcomp.compressors.coding.values import Values, widened
+from flwr_robustcomp.compressors.packing.exact import least_sampled_energy, mean_square_step
 from flwr_robustcomp.compressors.packing.padding import Padding
 
 __all__ = ["untouched_slices"]
 
-_BAND = 1 << 14
-"""About so many entries are read at a time. In a dense update, the first band shows that all slices have moved."""
+_BAND = 1 << 16
+"""About so many entries are read at a time."""
 
 
 @np.errstate(over="ignore", invalid="ignore")
@@ -29,13 +29,15 @@ def untouched_slices(before: Values, after: Values) -> Padding:
     {1: array([False,  True, False])}
     """
     limit = QUIET * mean_square_step(before, after) * after.size
-    energies = {axis: np.zeros(length) for axis, length in enumerate(after.shape) if axis and length > 1}
+    axes = [axis for axis in range(1, after.ndim) if after.shape[axis] > 1]
+    axes = [axis for axis in axes if least_sampled_energy(before, after, axis) <= limit / after.shape[axis]]  # few or none
+    energies = {axis: np.zeros(after.shape[axis]) for axis in axes}
     rows = max(1, _BAND * len(after) // after.size)
     for start in range(0, len(after), rows):
         if not energies:
             break
-        squares = np.square(after[start : start + rows].astype(np.float64) - before[start : start + rows].astype(np.float64))
+        steps = np.subtract(widened(after[start : start + rows]), widened(before[start : start + rows]), dtype=np.float64)
         for axis, sums in energies.items():
-            sums += squares.sum(axis=tuple(other for other in range(after.ndim) if other != axis))
+            sums += np.einsum(steps, range(steps.ndim), steps, range(steps.ndim), [axis])
         energies = {axis: sums for axis, sums in energies.items() if sums.min() <= limit / len(sums)}
     return {axis: sums <= limit / len(sums) for axis, sums in energies.items()}
