@@ -286,7 +286,7 @@ def mean_square_step(before: Values, after: Values) -> float:
     """Estimate the mean square of an array's update, without its largest sixteenth, so that outliers cannot raise it."""
     old, new = _sampled(before, after, most=512)
     count = old.size * 15 // 16
-    return float(np.partition(np.square(new - old), count)[:count].sum()) / count
+    return float(np.partition(np.square(new - old), count)[:count].sum() / count)
 
 
 def least_sampled_energy(before: Values, after: Values, axis: int) -> float:
@@ -465,7 +465,7 @@ def moving_sums(shapes: Mapping[str, tuple[int, ...]], values: Callable[[str], t
     by_lengths = defaultdict(list)
     for name, shape in shapes.items():
         by_lengths[tuple(length for length in shape if length > 1)].append(name)
-    sums = set()
+    sums: set[str] = set()
     for lengths, names in by_lengths.items():
         candidates = [(name, axes) for name, shape in large.items() for axes in _axes_of_lengths(shape, lengths)]
         if not (lengths and candidates):

@@ -71,7 +71,7 @@ def clip_buffers(survivors: Survivors, trim: int, longest: float) -> Survivors:
 
 def _are_weights(shapes: Shapes) -> Mask:
     sizes = np.array([math.prod(shape) for shape in shapes])
-    return np.array([*map(_is_matrix, shapes)]) & (sizes >= _SMALL_SHARE * sizes.mean())
+    return np.asarray(np.array([*map(_is_matrix, shapes)]) & (sizes >= _SMALL_SHARE * sizes.mean()))
 
 
 def _may_be_linear(shapes: Shapes) -> bool:
