@@ -115,7 +115,7 @@ def _unrounding(replica: Replica, model: ArrayRecord) -> dict[str, Replaced]:
             continue
         is_rounded = as_rows(nearest(values) == copy).all(axis=1) & as_rows(values != copy).any(axis=1)
         if is_rounded.any():
-            restored = np.where(is_rounded[:, None], as_rows(values), as_rows(copy))
+            restored = np.where(np.reshape(is_rounded, (-1, 1)), as_rows(values), as_rows(copy))
             change[name] = Replaced(restored.reshape(values.shape), replica.dtypes[name])
     return change
 
