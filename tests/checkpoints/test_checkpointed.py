@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
-from flwr.serverapp import Grid
 from flwr.serverapp.strategy import (
     FedAdagrad,
     FedAdam,
@@ -203,37 +202,9 @@ def test_somebodys_own_strategy_says_what_it_carries(tmp_path: Path) -> None:
     assert inner.count == 6
 
 
-def _start_of_1_43(
-    self: Strategy,
-    grid: Grid,
-    initial_arrays: ArrayRecord,
-    num_rounds: int = 3,
-    timeout: float = 3600,
-    train_config: ConfigRecord | None = None,
-    evaluate_config: ConfigRecord | None = None,
-    evaluate_fn: Any = None,
-    should_stop: Any = None,
-) -> Result:
-    """Return the end of a run as Flower 1.43 does it, for a Flower that has no ``should_stop``."""
-    result = Result(arrays=initial_arrays)
-    if evaluate_fn:
-        evaluate_fn(0, initial_arrays)
-    for server_round in range(1, num_rounds + 1):
-        sent = self.configure_train(server_round, result.arrays, train_config or ConfigRecord(), grid)
-        arrays, _ = self.aggregate_train(server_round, grid.send_and_receive(sent, timeout=timeout))
-        result.arrays = result.arrays if arrays is None else arrays
-        sent = self.configure_evaluate(server_round, result.arrays, evaluate_config or ConfigRecord(), grid)
-        self.aggregate_evaluate(server_round, grid.send_and_receive(sent, timeout=timeout))
-        if evaluate_fn:
-            evaluate_fn(server_round, result.arrays)
-        if should_stop is not None and should_stop(server_round, result):
-            break
-    return result
-
-
-def test_a_run_that_stops_early_keeps_its_last_round(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_that_stops_early_keeps_its_last_round(tmp_path: Path) -> None:
     if "should_stop" not in inspect.signature(Strategy.start).parameters:
-        monkeypatch.setattr(Strategy, "start", _start_of_1_43)
+        pytest.skip("needs Flower 1.43")
     asked: list[tuple[int, list[int]]] = []
 
     def until_third(server_round: int, result: Result) -> bool:
