@@ -203,7 +203,7 @@ class TriggerScreen(Stage):
         named_rows = [row for row in drawn if senders[row] in named][:_MOST_READ]
         if len(common) and named_rows:
             weights, _ = layer.read(updates.take(np.array(named_rows)))
-            is_user = users_of(common, weights @ basis.directions.T, basis).any(axis=0)
+            is_user = np.asarray(users_of(common, weights @ basis.directions.T, basis).any(axis=0))
             returning = {senders[row] for row in compress(named_rows, is_user)}
             named = {node: since for node, since in named.items() if node not in returning}
         if caught.any():
