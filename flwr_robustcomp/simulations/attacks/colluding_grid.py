@@ -182,7 +182,7 @@ class ColludingGrid(PassingGrid):
         self._open.update(dict.fromkeys(ids, push))
         return ids
 
-    def pull_messages(  # type: ignore[override]  # the form of Flower 1.43; calls in the older form fit it too
+    def pull_messages(
         self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
     ) -> Iterable[Message]:
         """Return the new replies to the given message ids, or to all messages if None. The two parameters are aliases.

@@ -65,7 +65,7 @@ class LocalGrid(Grid):
         """Return all node ids; every node is there from the start."""
         return list(self.partition_of)
 
-    def pull_messages(  # type: ignore[override]  # the form of Flower 1.43; calls in the older form fit it too
+    def pull_messages(
         self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
     ) -> Iterable[Message]:
         """Return the replies that have arrived for the given message ids, each once.

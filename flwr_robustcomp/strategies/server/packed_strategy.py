@@ -38,7 +38,7 @@ from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.server import Server
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-from flwr_robustcomp.wire.flower import LOG, OldApiStrategy
+from flwr_robustcomp.wire.flower import LOG, OldApiStrategy, start_options
 
 __all__ = ["EvaluateFn", "PackedStrategy", "RunsWrappedLoop", "StrategyProxy", "of_transport"]
 
@@ -236,9 +236,11 @@ class PackedStrategy(Strategy):
         train_config: ConfigRecord | None = None,
         evaluate_config: ConfigRecord | None = None,
         evaluate_fn: EvaluateFn | None = None,
+        should_stop: Callable[[int, Result], bool] | None = None,
         **later_options: Any,
     ) -> Result:
         """Run like Flower's `start`, and forward extra options. An exception that ends the run has its ``result`` so far."""
+        later_options |= start_options(should_stop)
         self.note_first_model(initial_arrays)
         streaming, evaluate_fn = self.begin(grid, timeout, whole=False), self.observed(evaluate_fn)
         with self.history.running(num_rounds) as run:

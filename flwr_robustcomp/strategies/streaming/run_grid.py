@@ -113,7 +113,7 @@ class RunGrid(PassingGrid):
         self._round_ids.update(ids)
         return ids
 
-    def pull_messages(  # type: ignore[override]  # the form of Flower 1.43; calls in the older form fit it too
+    def pull_messages(
         self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
     ) -> Iterable[Message]:
         """Return the replies that have come to these messages, each once; without ids, to all messages."""
