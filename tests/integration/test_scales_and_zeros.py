@@ -78,6 +78,20 @@ def test_an_idle_code_of_a_moving_average_keeps_its_value_at_the_server_and_the_
         assert np.linalg.norm(code - early) < 0.03 * np.linalg.norm(early)
 
 
+@pytest.mark.parametrize(("factor", "axis", "idle_from"), [(0.95, 0, 1), (0.999, 1, 1), (0.97, 1, 4)])
+def test_an_idle_prototype_of_an_average_without_counts_keeps_its_direction(factor, axis, idle_from):
+    def train(node, round_, content):
+        is_used = (np.arange(SHAPE[axis]) != 7) | (round_ < idle_from)
+        means = np.expand_dims(is_used, 1 - axis) * (noise(0) + noise(2, node, round_))
+        return reply({"average": (factor * values(content["arrays"])["average"] + (1 - factor) * means).astype("f4")})
+
+    def direction(rounds):
+        line = App(train, 5, {}).run(FedAvg(fraction_evaluate=0.0), {"average": noise(0)}, rounds)["average"].take(7, axis)
+        return line / np.linalg.norm(line)
+
+    assert np.linalg.norm(direction(12) - direction(idle_from)) < 0.01
+
+
 def test_a_layer_from_zero_and_one_with_dead_channels_are_still_compressed():
     alive = (np.arange(SHAPE[0]) % 8 > 0)[:, None] & (np.arange(SHAPE[1]) % 8 > 0)
 

@@ -245,6 +245,12 @@ _SAME_LOSS = 1 / 8
 _IDLE_STEP = 1 / 2
 """A line is idle if its other steps are below this share of its decay. On the downlink, they are the last round's noise."""
 
+_PURE_DECAY = 1 / 8
+"""As `_IDLE_STEP`, where no count says which lines are idle. Training does not shrink a line so evenly by chance."""
+
+_AVERAGED_STEP = 4.0
+"""The active lines of a moving average move less than this many times their decay."""
+
 _QUOTIENT_ERROR = 1 / 32
 """The relative error that a line of a moving sum may gather over a run."""
 
@@ -453,13 +459,13 @@ def _noise(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], bits: int
 
 
 def moving_sums(shapes: Mapping[str, tuple[int, ...]], values: Callable[[str], tuple[Values, Values]], bits: int) -> set[str]:
-    """Return the names of the arrays that would be ruined if the app divides them by a moving count of the same model.
+    """Return the names of the arrays that would be ruined if the app divides their lines by a moving count, or normalises them.
 
     ``shapes`` are those of the changed arrays, and ``values`` returns an array before and after the change.
 
     Alone, an idle line of a moving sum looks like a dead unit under weight decay. But a count is non-negative and gets only
     non-negative increments, so its idle entries are those that shrink the most. A sum's lines at their indices shrink by the
-    same factor, whatever that is.
+    same factor, whatever that is. Without a count, see `_averaged_lines`.
     """
     large = {name: shape for name, shape in shapes.items() if math.prod(shape) > SMALL_ARRAY}
     by_lengths = defaultdict(list)
@@ -474,7 +480,37 @@ def moving_sums(shapes: Mapping[str, tuple[int, ...]], values: Callable[[str], t
         if idle:
             lines, factors = map(np.concatenate, zip(*idle, strict=True))
             sums.update(name for name, axes in candidates if _drowns_idle_lines(*values(name), axes, lines, factors, bits))
+    for name in large.keys() - sums:
+        before, after = values(name)
+        for axes in _line_axes(after.shape):
+            lines, factors = _averaged_lines(before, after, axes)
+            if len(lines) and _drowns_idle_lines(before, after, axes, lines, factors, bits):
+                sums.add(name)
     return sums
+
+
+@np.errstate(all="ignore")
+def _averaged_lines(before: Values, after: Values, axes: tuple[int, ...]) -> tuple[Integers, Doubles]:
+    """Return the lines that only shrink, and their factors, if the array is a moving average. Otherwise return none.
+
+    An average that keeps the share c takes in (1 - c) times new values, so its other lines move about as far as they decay,
+    whatever c is. Under weight decay, the lines that train move far more.
+    """
+    starts, offsets = _line_places(after.shape, axes)
+    places = starts[:, None] + offsets
+    old = before.take(places).astype(np.float64)
+    new = after.take(places).astype(np.float64)
+    factors = np.vecdot(new, old) / np.vecdot(old, old)
+    sizes = _root_mean_squares(old)
+    is_idle = (factors > 0) & (_root_mean_squares(new - factors[:, None] * old) < _PURE_DECAY * (1 - factors) * sizes)
+    steps = _root_mean_squares(new - old)
+    is_active = ~is_idle & (steps > 0)
+    is_average = False
+    if is_idle.any() and is_active.any():
+        decays = (1 - np.median(factors[is_idle])) * sizes[is_active]
+        is_average = bool(np.median(steps[is_active] / decays) < _AVERAGED_STEP)
+    lines = np.flatnonzero(is_idle & is_average)
+    return lines, factors[lines]
 
 
 @functools.lru_cache(maxsize=1024)

@@ -327,7 +327,8 @@ def test_dead_channels_and_their_scales_under_weight_decay_are_no_moving_sums(se
         "weights": (normal(seed, 0), factor * normal(seed, 0) + 0.1 * alive * normal(seed, 1)),
         "scales": (scales, factor * scales + 0.03 * (alive * normal(seed, 2))[:, 0]),
     }
-    assert not sums_among(arrays)
+    outweighs_training = factor == 0.9  # then the array could as well be a moving average
+    assert sums_among(arrays) == ({"weights"} if outweighs_training else set())
 
 
 @pytest.mark.parametrize(("verdict", "exact"), [(Fragility.NONE, ""), (Fragility.LINE, "a"), (Fragility.ENTRIES, "ab")])
