@@ -15,6 +15,7 @@
 | 11 | 0.10.0 | The nodes' last responses and their deviation, and three fields of the downlink. |
 | 12 | | The app's variables, the experiment and the run's identity. A mark of strict runs replaces the names of the stages. |
 | 13 | | The table of the objects that the app's variables share, and the aggregate that an app's own loop has replaced. |
+| | | The remainders of half precision, format 3 of the downlink's checksums, and the first norms of ``catch-up``. |
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from flwr_robustcomp.filters import VectorSpread
 from flwr_robustcomp.roster import PARTITION
 from flwr_robustcomp.strategies.finding import ROOT, Finding
 from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.privacy import Spent
 
 __all__ = [
     "STRANGERS",
@@ -351,7 +352,7 @@ class RoundReport:
     shares: Mapping[int, float] = field(default_factory=dict)
     bytes_from: Mapping[int, int] = field(default_factory=dict)
     bytes_to: Mapping[int, int] = field(default_factory=dict)
-    privacy: Mapping[int, tuple[float, float]] = field(default_factory=dict, compare=False)
+    privacy: Mapping[int, Spent] = field(default_factory=dict, compare=False)
     former_ids: Mapping[int, int] = field(default_factory=dict, compare=False)
     bytes_dense_ahead: int = 0
 

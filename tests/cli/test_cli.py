@@ -287,7 +287,7 @@ def test_run_prints_the_curve_and_records_it(main: Main, tmp_path: Path, monkeyp
     assert cell.pop("settings")["attack"]["name"] == "gaussian-noise"
     assert list(cell.pop("inputs")) == ["the package flwr_robustcomp", "the package flwr"]
     assert cell == {
-        "format": 10,
+        "format": 11,
         "warnings": [],
         "cell": scenario.key,
         "scenario": scenario.model_dump(),

@@ -323,7 +323,7 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
         candidates = {name: values[name] for name in lossy if values[name].size >= large}
 
         def rows_of(name: str) -> Mask | None:
-            rows: Mask = as_rows(values[name] != as_view(model[name])).any(axis=1)
+            rows = np.asarray(as_rows(values[name] != as_view(model[name])).any(axis=1))
             return rows if rows.any() and _is_roundable(self.replica, name) else None
 
         return {name: rows for name, rows in each_array(rows_of, candidates).items() if rows is not None}

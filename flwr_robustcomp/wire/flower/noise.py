@@ -6,7 +6,6 @@ drawn again can be subtracted. Flower has no argument for a generator, so the na
 
 from __future__ import annotations
 
-import functools
 import inspect
 import math
 import sys
@@ -40,7 +39,6 @@ def _secret_normal(loc: float = 0.0, scale: float = 1.0, size: tuple[int, ...] =
 _NUMPY = _Overlay(np, random=_Overlay(np.random, normal=_secret_normal))
 
 
-@functools.cache
 def make_noise_secret(mechanism: type) -> None:
     """Let a class of Flower's privacy wrappers or mods draw its noise from the operating system.
 

@@ -14,7 +14,6 @@ from flwr.serverapp import strategy as new
 
 from flwr_robustcomp import Arraywise, Decompressed, NormThreshold, configured_mod, configured_strategy
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.wire.flower import noise
 from tests.support import old_apps
 
 NODES, SIZE = 5, 4000
@@ -26,9 +25,6 @@ def seeded_noise(monkeypatch):
     """Begin with Flower as it is installed, whatever an earlier test has run."""
     for module in [module for name, module in sys.modules.items() if name.startswith("flwr.") and "np" in vars(module)]:
         monkeypatch.setattr(module, "np", np)
-    noise.make_noise_secret.cache_clear()
-    yield
-    noise.make_noise_secret.cache_clear()
 
 
 def seeding(*_):
