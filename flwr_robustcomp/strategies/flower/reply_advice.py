@@ -6,14 +6,14 @@ w. The error of compression is then as large as the model, and a mean of the rep
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
-import numpy.typing as npt
-from torch import Tensor
+import torch
 
+from flwr_robustcomp.compressors.by_array import array_norms
 from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.packing.layout import Slot
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
@@ -22,29 +22,44 @@ from flwr_robustcomp.wire.flower import LOG
 __all__ = ["refuse_updates", "warn_of_updates"]
 
 _LOST = 0.85
-"""A reply has lost the model if <x, w> is above this share of <w, w>. At two bits, an update has about 0.94."""
+"""A reply has lost a matrix if <x, w> is above this share of <w, w>. At two bits, an update has about 0.94."""
 
 _SHORT = 1.15
-"""A reply that has lost the model is short, as an update is, if x has at most this multiple of the model's L2 norm."""
+"""A lost matrix is short in the reply, as an update is, if x has at most this multiple of its L2 norm."""
 
 
 def refuse_updates(updates: Sequence[Update], expected: RoundRequest) -> None:
-    """Raise `ConfigurationError` if all replies for a network have lost the model, and are short.
+    """Raise `ConfigurationError` if every reply has lost several matrices, and most of those that it has changed.
 
-    A network stays near its start when it trains. An exact solver may take a linear model anywhere, so that is not judged.
+    A network stays near its start when it trains. An exact solver may take a linear model anywhere, and an app may replace
+    a buffer, so one matrix proves nothing.
     """
-    is_network = sum(array.ndim > 1 for array in expected.model.values()) > 1
-    if not updates or not is_network or expected.personal:
+    if not updates or expected.personal:
         return
-    model_norm = math.hypot(*(vector_norm(expected.model[slot.name].reshape(-1), 2) for slot in expected.layout.compressed))
-    if not all(_LOST * model_norm < _norm(update, expected) < _SHORT * model_norm for update in updates):
-        return  # as in nearly every run, which needs no copy of the model
-    w = expected.layout.flatten_finite(expected.model)
-    if np.all(_products(updates, expected, w) > _LOST * model_norm**2):
+    matrices = [slot for slot in expected.layout.compressed if len(slot.sides) > 1]
+    norms = {slot: vector_norm(expected.model[slot.name], 2) for slot in matrices}
+    if all(_has_lost_matrices(update, expected, norms) for update in updates):
         raise ConfigurationError(
-            'all replies look like updates, not weights: set robustcomp.reply = "update" in the run config. If they are '
-            'weights, check that the nodes load the received model, or set robustcomp.reply = "weights"'
+            "all replies look like updates, not weights. If the nodes send gradients or old minus new weights, set "
+            'robustcomp.reply = "update" in the run config. Otherwise check that they load the received model, or set '
+            'robustcomp.reply = "weights"'
         )
+
+
+def _has_lost_matrices(update: Update, expected: RoundRequest, model_norms: Mapping[Slot, float]) -> bool:
+    layout = expected.layout
+    packed = list(zip(expected.spans, update.payloads, strict=True))
+    shapes = [layout.shapes] if len(packed) == 1 else [(shape,) for shape in layout.shapes]
+    by_span = [array_norms(span.compressor, payload, own) for (span, payload), own in zip(packed, shapes, strict=True)]
+    norms = dict(zip(layout.compressed, np.concatenate(by_span), strict=True))
+    ratios = {slot: norms[slot] / norm for slot, norm in model_norms.items() if norm > 0 and norms[slot] > 0}
+    fewest = max(2, len(ratios) // 2 + 1)
+    short = [slot for slot, ratio in ratios.items() if _LOST < ratio < _SHORT]
+    if len(short) < fewest:
+        return False  # as in nearly every run, which thus decodes nothing
+    x = layout.split(torch.cat([span.compressor.decode(payload).reshape(-1) for span, payload in packed]))
+    products = {slot: float((x[slot.name].double() * expected.model[slot.name]).sum()) for slot in short}
+    return sum(product > _LOST * model_norms[slot] ** 2 for slot, product in products.items()) >= fewest
 
 
 def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: str | None = None) -> None:
@@ -60,24 +75,15 @@ def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: 
     w = expected.layout.flatten_finite(expected.model)
     if not updates or not (threshold := float(w @ w) / 2):
         return
-    like_updates = _products(updates, expected, w) > threshold
+    with np.errstate(over="ignore", invalid="ignore"):  # a hostile scale
+        products = sum(
+            span.compressor.dot([update.payloads[index] for update in updates], w[span.start : span.stop])
+            for index, span in enumerate(expected.spans)
+        )
+    like_updates = np.greater(products, threshold)
     if like_updates.all() or (expected.reads_padding and like_updates.mean() > 0.5):
         LOG.warning(
             "The replies look like updates, not weights. If your strategy reads them as updates, "
             'set robustcomp.reply = "update"%s. If not, check that the nodes load the received model before training',
             f' and pass reply="update" to {wrapper}' if wrapper else "",
         )
-
-
-def _norm(update: Update, expected: RoundRequest) -> float:
-    return math.hypot(*(span.compressor.norm(payload) for span, payload in zip(expected.spans, update.payloads, strict=True)))
-
-
-def _products(updates: Sequence[Update], expected: RoundRequest, w: Tensor) -> npt.NDArray[np.float64]:
-    """Return <x, w> for each update x, shape (m,)."""
-    with np.errstate(over="ignore", invalid="ignore"):  # a hostile scale
-        by_span = [
-            span.compressor.dot([update.payloads[index] for update in updates], w[span.start : span.stop])
-            for index, span in enumerate(expected.spans)
-        ]
-        return np.asarray(sum(by_span), np.float64)

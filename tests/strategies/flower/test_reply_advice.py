@@ -39,3 +39,14 @@ def test_updates_stop_the_run_until_the_setting_says_what_they_are(shapes):
 )
 def test_weights_that_move_far_train_on(reply, shapes, norm):
     assert run(reply, shapes, {}) == pytest.approx(norm, abs=0.1)
+
+
+def test_a_large_buffer_decides_nothing():
+    shapes = [(20, 10), (4, 20), (300, 100)]
+
+    def with_buffer(weights, buffer):
+        return lambda array: buffer(array) if array.shape == shapes[-1] else weights(array)
+
+    assert run(with_buffer(lambda array: array + step(array), step), shapes, {}) == pytest.approx(1, abs=0.02)
+    with pytest.raises(ConfigurationError, match=r"robustcomp\.reply"):
+        run(with_buffer(step, torch.clone), shapes, {})
