@@ -20,13 +20,13 @@ _Model = Mapping[str, npt.NDArray[Any]]
 
 
 @contextlib.contextmanager
-def calibrated(wrapper: Any, *, has_own_code: bool) -> Iterator[None]:
+def calibrated(wrapper: Any, *, has_own_code: bool, counted: float = 1.0) -> Iterator[None]:
     """Return a context for one aggregation, in which the noise of ``wrapper`` fits what the strategy inside it returns.
 
     That noise is meant for the plain mean of ``num_sampled_clients`` updates. If there are fewer, each has more weight, so the
     noise grows to match. No class tells what the app's own code computes, and a trial call could save a model or count a
     round. So if the strategy ``has_own_code``, its result is compared with the mean, and `ConfigurationError` ends the run
-    before any other result is published.
+    before any other result is published. ``counted`` is as for `adapting_norm`.
     """
     inner = wrapper.strategy
     method = "aggregate_fit" if isinstance(inner, OldApiStrategy) else "aggregate_train"
@@ -48,7 +48,7 @@ def calibrated(wrapper: Any, *, has_own_code: bool) -> Iterator[None]:
         return model, metrics
 
     try:
-        with Hooks(inner, {method: aggregate}), adapting_norm(wrapper):
+        with Hooks(inner, {method: aggregate}), adapting_norm(wrapper, counted):
             yield
     finally:
         wrapper.num_sampled_clients = configured

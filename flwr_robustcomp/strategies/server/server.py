@@ -22,7 +22,14 @@ from flwr_robustcomp.strategies.core.remainders import Remainders
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
 from flwr_robustcomp.strategies.defence.groups import GroupedDefence, has_groups
 from flwr_robustcomp.strategies.defence.stage import log_new
-from flwr_robustcomp.strategies.flower.private import accountant_of, check_buffers, check_model, enclosing_wrapper, wrapper_in
+from flwr_robustcomp.strategies.flower.private import (
+    accountant_of,
+    check_buffers,
+    check_model,
+    enclosing_wrapper,
+    is_clipped,
+    wrapper_in,
+)
 from flwr_robustcomp.strategies.flower.private_mean import calibrated
 from flwr_robustcomp.strategies.hosting import Combined, StrategyAdapter
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
@@ -310,7 +317,10 @@ class Server:
         with self.transport.history.guarding():
             if self.adapter is None or not self.private:
                 return self.combiner.combine(updates, trim)
-            with calibrated(wrapper_in(self.adapter.strategy), has_own_code=self.adapter.has_own_code):
+            wrapper = wrapper_in(self.adapter.strategy)
+            asked = max(len(updates.validated.asked), 1)  # unlike the number of valid replies, this depends on no node's data
+            trimmed = min(trim_of(self.plan.trim, asked), _largest_minority(asked)) if is_clipped(wrapper) else 0
+            with calibrated(wrapper, has_own_code=self.adapter.has_own_code, counted=1 - trimmed / asked):
                 return self.combiner.combine(updates, trim)
 
     def _step(self, model: NextModel | None, outcome: Outcome | None, step_size: float) -> Step | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 from collections.abc import Iterator, Mapping
 from typing import Any, Self
 
@@ -46,8 +47,11 @@ def check_arrays(model: Mapping[str, Shaped], app_dtypes: Mapping[str, str], mec
 
 
 @contextlib.contextmanager
-def adapting_norm(wrapper: Any) -> Iterator[None]:
+def adapting_norm(wrapper: Any, counted: float) -> Iterator[None]:
     """Return a context for one aggregation, at whose end an adaptive wrapper's clipping norm moves towards its quantile.
+
+    That is a quantile of the share ``counted`` of the replies. The others are trimmed: they reach the wrapper as zeros, and
+    would pass for unclipped updates, so that a high target could never be met.
 
     Before Flower 1.46, the wrappers of both APIs have two faults. They lower the norm if too many updates were clipped, so
     that it runs away. And they adapt it before they scale the noise by it, though the updates were clipped to the old norm.
@@ -58,17 +62,25 @@ def adapting_norm(wrapper: Any) -> Iterator[None]:
         yield
     finally:
         if wrapper.clipping_norm is held:
-            wrapper.clipping_norm = norm * held.factor
+            factor = held.factor
+            if held.is_flowers:
+                if _flower_adapts_backwards():
+                    factor = 1 / factor
+                # The factor is exp(rate * (clipped share - target)). Divide that noisy share by ``counted``.
+                at_zero = math.exp(-wrapper.clip_norm_lr * wrapper.target_clipped_quantile)
+                factor = at_zero * (factor / at_zero) ** (1 / counted)
+            wrapper.clipping_norm = norm * factor
 
 
 class _HeldNorm(float):
     """A number that notes a factor for later, in place of being multiplied by it."""
 
     factor: float = 1
+    is_flowers = False  # a subclass may have a rule of its own
 
     def __imul__(self, factor: float) -> Self:
-        is_flowers = any(callers("flwr", _ADAPTING))  # a subclass may have a rule of its own
-        self.factor *= 1 / factor if is_flowers and _flower_adapts_backwards() else factor
+        self.factor *= factor
+        self.is_flowers = any(callers("flwr", _ADAPTING))
         return self
 
 

@@ -118,6 +118,14 @@ def test_the_clipping_norm_ends_among_the_updates_norms(side, first):
     assert 0.8 < private.clipping_norm < 1.25
 
 
+@pytest.mark.parametrize("side", ["Server", "Client"])
+def test_trimmed_updates_do_not_put_a_high_target_out_of_reach(side):
+    private = getattr(new, f"DifferentialPrivacy{side}SideAdaptiveClipping")(mean(), 0.0, NODES, 0.8, 0.9, clip_norm_lr=1.0)
+    app = client(*[adaptiveclipping_mod] * (side == "Client"), step=lambda partition: (0.8 + partition / 10) / SIZE**0.5)
+    train(configured_strategy(private, {}), app, rounds=10)
+    assert 0.6 < private.clipping_norm < 1
+
+
 def test_the_clipping_norm_of_the_old_api_rises_while_all_updates_are_clipped():
     wrappers = []
 
@@ -126,7 +134,7 @@ def test_the_clipping_norm_of_the_old_api_rises_while_all_updates_are_clipped():
         return wrappers[0]
 
     in_the_old_api(adaptive, rounds=2, step=1.0)
-    assert wrappers[0].clipping_norm == pytest.approx(0.1 * np.exp(2 * 0.2 * (4 / 5 - 0.5)))  # the trimmed one counts as zero
+    assert wrappers[0].clipping_norm == pytest.approx(0.1 * np.exp(2 * 0.2 * (1 - 0.5)))
 
 
 def test_a_subclass_keeps_its_own_rule_for_the_clipping_norm():
