@@ -35,7 +35,9 @@ def sites_command(
     sites = site_accounts(run)
     abandoned = sum(map(len, run.abandoned))
     say(f"{name}, up to round {run.round_}" + (f", without {abandoned} abandoned rounds" if abandoned else ""))
-    out.print(_table(sites))
+    out.print(_table(sites, ("sampled", "answered", "dropped", "share", "up", "down"), "reasons"))
+    if private := [site for site in sites if site.privacy is not None]:  # one table would not fit a terminal
+        out.print("", _table(private, ("epsilon", "delta"), "neighbours"))
     if file is not None:
         file.parent.mkdir(parents=True, exist_ok=True)
         replace_file(file, _as_json(sites) if file.suffix.lower() == ".json" else _as_csv(sites))
@@ -55,12 +57,12 @@ def _chosen_run(folder: Path, name: str | None) -> tuple[str, RunState]:
     return name, runs[name]
 
 
-def _table(sites: Sequence[SiteAccount]) -> Table:
+def _table(sites: Sequence[SiteAccount], figures: Sequence[str], words: str) -> Table:
+    """Return a table of the ``figures`` that any site has, and of a last column of ``words``."""
     rows = [_shown(site) for site in sites]
-    optional = ("share", "up", "down", "epsilon", "delta", "neighbours")
-    titles = [title for title in optional if any(row[title] != _UNKNOWN for row in rows)]
-    numbers = [Column(title, justify="right", no_wrap=True) for title in ("sampled", "answered", "dropped", *titles)]
-    table = Table(Column("site", overflow="fold"), *numbers, Column("reasons", overflow="fold"), box=None, pad_edge=False)
+    titles = [title for title in figures if any(row[title] != _UNKNOWN for row in rows)]
+    numbers = [Column(title, justify="right", no_wrap=True) for title in titles]
+    table = Table(Column("site", overflow="fold"), *numbers, Column(words, overflow="fold"), box=None, pad_edge=False)
     for row in rows:
         table.add_row(*(row[str(column.header)] for column in table.columns))
     return table
