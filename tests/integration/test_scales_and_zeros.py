@@ -89,7 +89,7 @@ def test_an_idle_prototype_of_an_average_without_counts_keeps_its_direction(fact
         line = App(train, 5, {}).run(FedAvg(fraction_evaluate=0.0), {"average": noise(0)}, rounds)["average"].take(7, axis)
         return line / np.linalg.norm(line)
 
-    assert np.linalg.norm(direction(12) - direction(idle_from)) < 0.01
+    assert np.linalg.norm(direction(12) - direction(idle_from)) < (1e-5 if idle_from == 1 else 0.01)
 
 
 def test_a_layer_from_zero_and_one_with_dead_channels_are_still_compressed():

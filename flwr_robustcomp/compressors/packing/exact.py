@@ -465,7 +465,7 @@ def moving_sums(shapes: Mapping[str, tuple[int, ...]], values: Callable[[str], t
 
     Alone, an idle line of a moving sum looks like a dead unit under weight decay. But a count is non-negative and gets only
     non-negative increments, so its idle entries are those that shrink the most. A sum's lines at their indices shrink by the
-    same factor, whatever that is. Without a count, see `_averaged_lines`.
+    same factor, whatever that is. Without a count, see `_is_average_with_idle_lines`.
     """
     large = {name: shape for name, shape in shapes.items() if math.prod(shape) > SMALL_ARRAY}
     by_lengths = defaultdict(list)
@@ -482,19 +482,18 @@ def moving_sums(shapes: Mapping[str, tuple[int, ...]], values: Callable[[str], t
             sums.update(name for name, axes in candidates if _drowns_idle_lines(*values(name), axes, lines, factors, bits))
     for name in large.keys() - sums:
         before, after = values(name)
-        for axes in _line_axes(after.shape):
-            lines, factors = _averaged_lines(before, after, axes)
-            if len(lines) and _drowns_idle_lines(before, after, axes, lines, factors, bits):
-                sums.add(name)
+        if any(_is_average_with_idle_lines(before, after, axes) for axes in _line_axes(after.shape)):
+            sums.add(name)
     return sums
 
 
 @np.errstate(all="ignore")
-def _averaged_lines(before: Values, after: Values, axes: tuple[int, ...]) -> tuple[Integers, Doubles]:
-    """Return the lines that only shrink, and their factors, if the array is a moving average. Otherwise return none.
+def _is_average_with_idle_lines(before: Values, after: Values, axes: tuple[int, ...]) -> bool:
+    """Whether some lines only shrink, and the others move as those of a moving average do.
 
-    An average that keeps the share c takes in (1 - c) times new values, so its other lines move about as far as they decay,
-    whatever c is. Under weight decay, the lines that train move far more.
+    An average that keeps the share c takes in (1 - c) times new values, so its active lines move about as far as they decay,
+    whatever c is. Under weight decay, the lines that train move far more. Nothing ever corrects an idle line's direction, so
+    even the noise of rounding its own decay would add up without limit.
     """
     starts, offsets = _line_places(after.shape, axes)
     places = starts[:, None] + offsets
@@ -505,12 +504,10 @@ def _averaged_lines(before: Values, after: Values, axes: tuple[int, ...]) -> tup
     is_idle = (factors > 0) & (_root_mean_squares(new - factors[:, None] * old) < _PURE_DECAY * (1 - factors) * sizes)
     steps = _root_mean_squares(new - old)
     is_active = ~is_idle & (steps > 0)
-    is_average = False
-    if is_idle.any() and is_active.any():
-        decays = (1 - np.median(factors[is_idle])) * sizes[is_active]
-        is_average = bool(np.median(steps[is_active] / decays) < _AVERAGED_STEP)
-    lines = np.flatnonzero(is_idle & is_average)
-    return lines, factors[lines]
+    if not (is_idle.any() and is_active.any()):
+        return False
+    decays = (1 - np.median(factors[is_idle])) * sizes[is_active]
+    return bool(np.median(steps[is_active] / decays) < _AVERAGED_STEP)
 
 
 @functools.lru_cache(maxsize=1024)
