@@ -42,11 +42,11 @@ def test_a_released_record_is_extended_by_lines_with_a_format(kept, tmp_path):
     records = list(read_records(path))
     assert records[:2] == before
     assert [record["round"] for record in before] == [0, 1]
-    assert [(record["round"], record["format"]) for record in records[2:]] == [(0, 10), (1, 10)]
+    assert [(record["round"], record["format"]) for record in records[2:]] == [(0, 11), (1, 11)]
 
 
 def test_a_newer_record_is_refused_and_left_alone(tmp_path):
-    (path := tmp_path / "record.jsonl").write_bytes(content := b'{"round": 0}\n{"format": 11}\n{"half a li')
-    with pytest.raises(ConfigurationError, match=r"\A.*at most 10, got 11.*\Z"):
+    (path := tmp_path / "record.jsonl").write_bytes(content := b'{"round": 0}\n{"format": 12}\n{"half a li')
+    with pytest.raises(ConfigurationError, match=r"\A.*at most 11, got 12.*\Z"):
         stored.record_alone(path)
     assert path.read_bytes() == content

@@ -90,7 +90,7 @@ def test_a_folder_of_a_later_format_is_left_alone(tmp_path):
 def test_a_deployment_record_is_read_and_extended(release, tmp_path):
     stored.federate("", on_round=Recorder(out := tmp_path / "deployment"))
     assert [[record["accuracy"] for record in run] for run in read_curves(out).values()] == [[0.0, 0.1, 0.2]] * 2
-    assert read_cells(out)[-1].format == 10
+    assert read_cells(out)[-1].format == 11
     assert not read_study(out).skipped
 
 

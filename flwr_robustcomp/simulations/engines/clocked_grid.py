@@ -9,7 +9,6 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.wire.downlink.records import array_bytes
-from flwr_robustcomp.wire.flower import wanted_ids
 from flwr_robustcomp.wire.flower.callers import loops_timeout
 from flwr_robustcomp.wire.flower.grids import PassingGrid
 
@@ -48,16 +47,11 @@ class ClockedGrid(PassingGrid):
             self._due[message.metadata.message_id] = (self._now + delay, reply)
         return [message.metadata.message_id for message in sent]
 
-    def pull_messages(
-        self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
-    ) -> Iterable[Message]:
-        """Return the replies whose simulated delay has passed, each once; without ids, to all messages."""
-        wanted = wanted_ids(reply_to_message_ids, message_ids)
-        if wanted is None:
-            wanted = list(self._due)
+    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:  # type: ignore[override]  # it needs ids
+        """Return the replies to these messages whose simulated delay has passed, each once."""
         if loops_timeout() is not None:  # Flower's loop knows no virtual clock, so it gets all, as from send_and_receive
-            return [self._due.pop(key)[1] for key in wanted]
-        return [self._due.pop(key)[1] for key in wanted if self._due[key][0] <= self._now]
+            return [self._due.pop(key)[1] for key in message_ids]
+        return [self._due.pop(key)[1] for key in message_ids if self._due[key][0] <= self._now]
 
     def wait_for_any(self, message_ids: Iterable[str], timeout: float | None) -> bool:
         """Advance the virtual clock until one of these messages is answered or ``timeout`` has passed; always return True."""

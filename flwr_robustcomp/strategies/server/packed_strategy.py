@@ -38,7 +38,7 @@ from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.server import Server
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-from flwr_robustcomp.wire.flower import LOG, OldApiStrategy, start_options
+from flwr_robustcomp.wire.flower import LOG, OldApiStrategy
 
 __all__ = ["EvaluateFn", "PackedStrategy", "RunsWrappedLoop", "StrategyProxy", "of_transport"]
 
@@ -227,7 +227,7 @@ class PackedStrategy(Strategy):
         whole = True if is_overridden(self, "start", "aggregate_train") else whole
         return self._server.transport.begin(grid, timeout, whole=whole, reader=reader)
 
-    def start(
+    def start(  # type: ignore[override]  # an app's override need not know the options of later Flowers
         self,
         grid: Grid,
         initial_arrays: ArrayRecord,
@@ -236,11 +236,9 @@ class PackedStrategy(Strategy):
         train_config: ConfigRecord | None = None,
         evaluate_config: ConfigRecord | None = None,
         evaluate_fn: EvaluateFn | None = None,
-        should_stop: Callable[[int, Result], bool] | None = None,
         **later_options: Any,
     ) -> Result:
         """Run like Flower's `start`, and forward extra options. An exception that ends the run has its ``result`` so far."""
-        later_options |= start_options(should_stop)
         self.note_first_model(initial_arrays)
         streaming, evaluate_fn = self.begin(grid, timeout, whole=False), self.observed(evaluate_fn)
         with self.history.running(num_rounds) as run:
