@@ -86,7 +86,7 @@ def test_a_rollback_in_a_record_of_format_8_is_read_alike(folder):
     train(folder, 3)
     (folder / "records/events.jsonl").unlink()
     index = folder / "records/cells.jsonl"
-    index.write_text(index.read_text().replace('"format": 10', '"format": 8'))
+    index.write_text(index.read_text().replace('"format": 11', '"format": 8'))
     assert states(folder) == [("ended", 3, None, [[3, 4]])]
 
 
