@@ -39,6 +39,7 @@ __all__ = [
     "sampling_from",
     "secret_gaussians",
     "secret_seed",
+    "secret_token",
     "seed_globals",
     "seeded_globals",
     "seeded_python",
@@ -72,6 +73,11 @@ def generator(seed: int, purpose: str, *, round_: int = 0, partition: int = 0) -
 def secret_seed() -> int:
     """Draw an unpredictable seed in [0, 2**63) from the operating system's source of randomness."""
     return secrets.randbits(63)
+
+
+def secret_token() -> str:
+    """Draw a password of 256 bits from the operating system's source of randomness."""
+    return secrets.token_hex(32)
 
 
 def secret_gaussians(count: int) -> npt.NDArray[np.float64]:

@@ -44,7 +44,7 @@ READS_BYTES = {
         *("wire/npy.py", "simulations/engines/parcel.py", _FOLDER, "randomness.py", "compressors/arraywise/form.py"),
         *("compressors/coding/bits.py", "compressors/coding/entropy.py", "compressors/coding/ternary.py"),
         *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
-        *("compressors/coding/values.py", "compressors/coding/inflate.py", "wire/zeros.py"),
+        *("compressors/coding/values.py", "compressors/coding/inflate.py", "wire/zeros.py", "wire/rounded.py"),
     },
     "torch.frombuffer": {"compressors/coding/values.py", "strategies/replies/validation.py"},
     "np.load": set(),
@@ -57,7 +57,11 @@ READS_BYTES = {
 }
 """Which files may call what turns bytes into values."""
 
+_OTHER_DATA = {"data.data", "array.ctypes.data", "memory.ctypes.data", "target.data"}
+"""Scikit-learn's images, the addresses of NumPy's arrays, and the tensor of a torch parameter."""
+
 TOUCHES_ARRAY_DATA = {
+    "checkpoints/replay.py",  # it hands an Array's bytes on unread
     *(
         "wire/bundle.py",
         "wire/deflated.py",
@@ -66,6 +70,7 @@ TOUCHES_ARRAY_DATA = {
         "wire/npy.py",
         "wire/rounded.py",
         "wire/shared.py",
+        "wire/unchanged.py",
         "wire/zeros.py",
         "wire/downlink/records.py",
         "strategies/replies/checks.py",
@@ -187,7 +192,7 @@ def test_the_data_of_arrays_is_left_to_wire() -> None:
     for file in set(FILES) - TOUCHES_ARRAY_DATA:
         nodes = ast.walk(_tree(file))
         touched = {ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute) and node.attr == "data"}
-        assert touched <= {"data.data"}, file  # scikit-learn's images
+        assert touched <= _OTHER_DATA, file
 
 
 def test_the_tables_above_are_not_stale() -> None:

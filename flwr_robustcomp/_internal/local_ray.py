@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import secrets
 import site
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -41,8 +40,8 @@ def start_local_ray(ray: Any, **options: Any) -> None:
 
 
 @contextlib.contextmanager
-def with_ray_token(ray: Any) -> Iterator[None]:
-    """Make a Ray that starts within the context ask for a new, secret token, unless the user has set ``RAY_AUTH_MODE``.
+def with_ray_token(ray: Any, token: str) -> Iterator[None]:
+    """Make a Ray that starts within the context ask for a ``token``, unless the user has set ``RAY_AUTH_MODE``.
 
     Ray runs any code that it is sent, and every user of the machine can reach loopback.
     """
@@ -50,7 +49,7 @@ def with_ray_token(ray: Any) -> Iterator[None]:
         yield
         return
     try:
-        with with_variables({"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}):
+        with with_variables({"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}):
             _read_authentication(ray)
             yield
     finally:

@@ -124,7 +124,7 @@ def _before_command(
     if _WAITING not in os.environ:
         os.environ[_WAITING] = "PASSIVE"
         context.call_on_close(functools.partial(os.environ.pop, _WAITING, None))
-    importlib.import_module("flwr")  # which sets the level of its log
+    importlib.import_module("flwr.app")  # which sets the level of its log
     log = logging.getLogger("flwr")
     context.call_on_close(functools.partial(log.setLevel, log.level))
     log.setLevel(logging.ERROR)

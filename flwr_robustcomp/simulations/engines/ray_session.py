@@ -12,6 +12,7 @@ from typing import Any
 
 from flwr_robustcomp._internal.local_ray import start_local_ray, with_ray_token, with_variables
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.randomness import secret_token
 
 __all__ = ["gpu_options", "gpu_share", "is_cluster", "ray_session"]
 
@@ -45,7 +46,7 @@ def ray_session(address: str | None = None, *, num_cpus: int | None = None) -> I
         yield ray
         return
     is_local = address is None or _means_new_ray(address)
-    with with_ray_token(ray) if is_local else contextlib.nullcontext():
+    with with_ray_token(ray, secret_token()) if is_local else contextlib.nullcontext():
         _connect(ray, address, is_local=is_local, num_cpus=num_cpus)
         try:
             yield ray

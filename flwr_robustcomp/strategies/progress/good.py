@@ -62,4 +62,4 @@ class GoodModel:
             return
         vars(result).update(good_arrays=ArrayRecord(self._good.arrays), good_round=self._good.round_)
         if self._is_in_doubt:
-            LOG.warning("The model of round %d, from before the alarm, is in the result as good_arrays", self._good.round_)
+            LOG.info("The model of round %d, from before the alarm, is in the result as good_arrays", self._good.round_)

@@ -243,6 +243,6 @@ def test_replies_that_arrive_while_others_are_pulled_are_not_late(monkeypatch):
             return replies
 
     expected = run_scenario(small())
-    monkeypatch.setattr("flwr_robustcomp.strategies.streaming.grid._AT_ONCE", 3)
+    monkeypatch.setattr("flwr_robustcomp.strategies.streaming.downloads._AT_ONCE", 3)
     monkeypatch.setattr("flwr_robustcomp.simulations.runs.run.InProcessGrid", Behind)
     assert run_scenario(small()) == expected

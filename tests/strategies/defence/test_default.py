@@ -240,8 +240,12 @@ def test_non_iid_and_unequal_nodes_get_momentum_and_sampled_ones_most():
     def unequal(round_, w):
         return (iid(round_) - 0.4) * SKEWED[:, None] ** 0.25
 
+    def agreeing_later(round_, w):
+        updates = cancelling(round_) + 3 * (round_ > 0)
+        return updates / np.linalg.norm(updates) * np.linalg.norm(cancelling(0))  # longer ones would look like momentum
+
     assert gain(lambda round_, w: cancelling(round_)) > 1.5
-    assert gain(lambda round_, w: cancelling(round_) + 3 * (round_ > 0)) > 1.1  # the first round has shown that they cancel
+    assert gain(agreeing_later) > 1.1  # the first round has shown that they cancel
     assert gain(unequal, SKEWED, connected=40) > gain(unequal, SKEWED) > 1.5
 
 

@@ -63,8 +63,8 @@ def test_after_the_first_round_every_message_is_a_handful_of_objects_and_the_mod
     link, config = Link(), {"robustcomp.downlink": downlink}
     bundled = play([link, configured_mod], config)
     assert len(link.objects) == 10 and all(max(later) <= 12 for _, *later in link.objects.values())
-    at_once = {kind for (_, kind), (first, *_) in link.objects.items() if first <= 12}  # "auto" has nothing to round here
-    assert at_once == {"auto": {"evaluate"}, "dense": set(), "replica": {"train", "evaluate"}}[downlink]
+    at_once = {kind for (_, kind), (first, *_) in link.objects.items() if first <= 12}
+    assert at_once == (set() if downlink == "dense" else {"train", "evaluate"})
     monkeypatch.setattr(DownlinkEncoder, "bundle", lambda self, messages: messages)
     link = Link()
     assert play([link, configured_mod], config) == bundled and not any(bundled[1])

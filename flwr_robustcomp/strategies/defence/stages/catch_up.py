@@ -48,7 +48,7 @@ class _Step(NamedTuple):
 class _State(NamedTuple):
     skew: EarlyMean = EarlyMean()
     last: _Step | None = None
-    first_norms: tuple[float, ...] = ()  # the median norms of the first two rounds
+    first_norms: tuple[float, ...] = ()  # the upper quartiles of the norms in the first two rounds
 
 
 @dataclass(frozen=True)
@@ -75,8 +75,8 @@ class CatchUp(Stage):
     - from the second mean in a row that opposes the last step, because the model has passed the optimum. One may do so by
       chance, and among sampled nodes two. This is the restart of O'Donoghue and Candes (2015), with that patience;
     - if the nodes keep a momentum across rounds, because the two together oscillate. Most of them then say so, as
-      `ClientMomentum` does, or the median norm grows by over a third from the first round to the second. The mean is
-      still stretched. A warm-up of the learning rate looks the same;
+      `ClientMomentum` does, or the norms' upper quartile grows by over a third from the first round to the second. The
+      mean is still stretched. A warm-up of the learning rate looks the same;
     - under a server optimiser, or if the model is not where the last step led, because the app's code takes its own steps;
     - in a model with running statistics, which attackers could leave behind the weights;
     - in asynchronous rounds, or if the nodes replace arrays, as under SCAFFOLD.
@@ -119,8 +119,9 @@ class CatchUp(Stage):
         if survivors.directions is None or not survivors.context.plain_steps or round_.has_statistics:
             return survivors, state
         if len(state.first_norms) < 2:
-            median_norm = float(np.median(survivors.full_lengths / round_.inflations))
-            state = state._replace(first_norms=(*state.first_norms, median_norm))
+            # The median can grow without momentum, because the first step serves the nodes with the longest updates.
+            upper_quartile = float(np.quantile(survivors.full_lengths / round_.inflations, 0.75))
+            state = state._replace(first_norms=(*state.first_norms, upper_quartile))
         round_skew = _skew(survivors, survivors.expected(self.trim))
         state = state._replace(skew=state.skew.after(min(round_skew, self.most_lag)))
         lag = state.skew.value
