@@ -296,3 +296,15 @@ def test_a_small_model_of_integers_keeps_its_type_and_size(dtype):
     final = app.run(FedAvg(fraction_evaluate=0.0), first, 2)["w"]
     np.testing.assert_array_equal(final, values(train(0, 2, None)["arrays"])["w"], strict=True)
     assert all(report.bytes_received < 5 * (first["w"].nbytes + 200) for report in app.strategy.reports)
+
+
+def test_a_folded_array_with_untouched_columns_trains_at_the_pace_of_two_bits():
+    target = noise(0, shape=(128, 1024))
+
+    def fit(model, node, round_):
+        return {"w": (model["w"] + (target - model["w"]) * (np.arange(1024) < 1) / 4).astype("f4")}
+
+    def error(bits):
+        return np.linalg.norm((Federation(fit, bits=bits).run({"w": target[::-1] / 2}, 4)["w"] - target)[:, 0])
+
+    assert error("auto") == pytest.approx(error(2), rel=0.02)

@@ -15,6 +15,7 @@ from flwr_robustcomp.compressors.coding.values import as_numpy, as_view
 from flwr_robustcomp.compressors.coding.zeros import read_zeros
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.packing.padding import PADDING_MARGIN, Padding, padded_entries
+from flwr_robustcomp.strategies.core.packed_updates import folding_of
 from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
 
@@ -35,6 +36,9 @@ class Zeros:
         self._voters = voters
         self._pruned = {name for update in updates for name in update.zeros}
         self._partly_trained = {name for update in updates for name in update.untouched}
+        if self._partly_trained:  # a folded step must stay in its subspace, in which the downlink sends it on
+            folded = folding_of(request.layout, request.spans, updates[0].payloads).arrays
+            self._partly_trained -= {request.layout.compressed[array].name for array in folded}
         self._common: dict[str, Mask | None] = {}
         self._untouched: dict[str, Padding] = {}
         self._vouched: dict[str, set[int]] = {}
