@@ -62,7 +62,6 @@ TOUCHES = (
     "tests/checkpoints/test_snapshot.py",
     "tests/cli/test_cli_install.py",
     "tests/compressors/coding/test_entropy.py",
-    "tests/test_public_surface.py",
     "tests/test_settings.py",
     # Each part of the default, on the lowest NumPy and without kernels.
     "tests/compressors/test_golden.py",

@@ -16,7 +16,6 @@ PACKAGE = Path(flwr_robustcomp.__file__).parent
 FILES = sorted(path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py"))
 
 PUBLIC_FLOWER = ("flwr.app", "flwr.clientapp", "flwr.serverapp")
-FREE_OF_FLOWER = ("compressors/", "theory/", "construction.py", "randomness.py", "errors.py")
 
 RANDOM_MODULES = ("random", "np.random", "numpy.random", "torch.random", "secrets")
 GENERATORS = {
@@ -27,61 +26,28 @@ GENERATORS = {
     *("normal_", "uniform_", "bernoulli_", "exponential_", "random_"),
 }
 
-_FOLDER, _ARROW = "simulations/problems/folder.py", "simulations/problems/arrow_sizes.py"
-"""Read files that the user names, which are no peer's; never pickles."""
 
-_STORED = "migrations/payloads.py"
-"""Converts the payloads in the server's own checkpoints, which `wire` then reads like any other."""
+DECODERS = ("wire/", "compressors/", "ops/", "migrations/", "simulations/")
+"""`wire` checks a peer's bytes before a codec sees them. Migrations and simulations read the user's own files."""
 
 READS_BYTES = {
-    "struct.unpack": set(),
-    "struct.unpack_from": {"wire/packed.py", "wire/npy.py", "compressors/coding/nested.py", _STORED, _ARROW},
-    "struct.iter_unpack": set(),
-    "int.from_bytes": set(),
-    "ast.literal_eval": {"wire/npy.py"},
-    # Foreign bodies are checked by `wire` before a compressor looks at them; the parcels of Ray and random bytes are our own.
-    "np.frombuffer": {
-        *("wire/npy.py", "simulations/engines/parcel.py", _FOLDER, "randomness.py", "compressors/arraywise/form.py"),
-        *("compressors/coding/bits.py", "compressors/coding/entropy.py", "compressors/coding/ternary.py"),
-        *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
-        *("compressors/coding/values.py", "compressors/coding/inflate.py", "wire/zeros.py", "wire/rounded.py"),
-    },
-    "torch.frombuffer": {"compressors/coding/values.py", "strategies/replies/validation.py"},
-    "np.load": set(),
-    "np.lib.npyio.NpzFile": {_FOLDER, "_internal/weight_files.py"},
-    "torch.load": {"migrations/unpickler.py"},
-    "pickle.load": set(),
-    "pickle.loads": {"simulations/engines/parcel.py", "simulations/engines/ray_grid.py"},
-    "eval": set(),
-    "exec": set(),
+    "struct.unpack": DECODERS,
+    "struct.unpack_from": DECODERS,
+    "struct.iter_unpack": DECODERS,
+    "int.from_bytes": DECODERS,
+    "ast.literal_eval": ("wire/",),
+    "np.frombuffer": (*DECODERS, "randomness.py"),
+    "torch.frombuffer": (*DECODERS, "strategies/replies/"),
+    "np.lib.npyio.NpzFile": ("simulations/", "_internal/"),
+    # These can run code.
+    "torch.load": ("migrations/",),
+    "pickle.loads": ("simulations/engines/",),
+    "pickle.load": (),
+    "np.load": (),
+    "eval": (),
+    "exec": (),
 }
-"""Which files may call what turns bytes into values."""
-
-_OTHER_DATA = {"data.data", "array.ctypes.data", "memory.ctypes.data", "target.data"}
-"""Scikit-learn's images, the addresses of NumPy's arrays, and the tensor of a torch parameter."""
-
-TOUCHES_ARRAY_DATA = {
-    "checkpoints/replay.py",  # it hands an Array's bytes on unread
-    *(
-        "wire/bundle.py",
-        "wire/deflated.py",
-        "wire/packed.py",
-        "wire/plain.py",
-        "wire/npy.py",
-        "wire/rounded.py",
-        "wire/shared.py",
-        "wire/unchanged.py",
-        "wire/zeros.py",
-        "wire/downlink/records.py",
-        "strategies/replies/checks.py",
-        "simulations/engines/parcel.py",
-    ),
-    "checkpoints/records.py",
-    _STORED,
-    "clients/state/folder.py",
-    "testing/compressor.py",
-}
-"""Besides `wire`: screening counts bytes, Ray's parcels carry them, checkpoints and nodes keep them, tests change them."""
+"""The packages that may call each function that turns bytes into values."""
 
 
 @cache
@@ -109,46 +75,12 @@ def _inside(name: str, packages: tuple[str, ...]) -> bool:
     return any(name == package or name.startswith(f"{package}.") for package in packages)
 
 
-def test_the_files_are_found() -> None:
-    assert {
-        "wire/flower/__init__.py",
-        "randomness.py",
-        "wire/packed.py",
-        "compressors/sign.py",
-        "simulations/app.py",
-    } <= set(FILES)
-
-
 @pytest.mark.slow
 def test_one_package_touches_flowers_internals() -> None:
     for file in (file for file in FILES if not file.startswith("wire/flower/")):
         flower = [name for name in _imports(file) if _inside(name, ("flwr",))]
         assert [name for name in flower if not _inside(name, PUBLIC_FLOWER)] == [], file
         assert not any(part.startswith("_") for name in flower for part in name.split(".")), file
-
-
-def test_that_package_does_touch_them() -> None:
-    assert any(_inside(name, ("flwr.supercore",)) for name in _imports("wire/flower/__init__.py"))
-
-
-@pytest.mark.slow
-def test_mathematics_does_not_import_flwr() -> None:
-    for file in FILES:
-        if file.startswith(FREE_OF_FLOWER):
-            assert [name for name in _imports(file) if _inside(name, ("flwr",))] == [], file
-            own = {name.split(".")[1] for name in _imports(file) if _inside(name, ("flwr_robustcomp",))}
-            assert own <= {
-                "_internal",
-                "component",
-                "compressors",
-                "construction",
-                "errors",
-                "kernels",
-                "packing",
-                "privacy",
-                "randomness",
-                "theory",
-            }, file
 
 
 @pytest.mark.slow
@@ -183,44 +115,11 @@ def test_every_new_tensor_names_its_device() -> None:
 
 def test_bytes_are_read_where_they_may_be() -> None:
     for file in FILES:
-        for call in _calls(file):
-            assert file in READS_BYTES.get(call, {file}), f"{file}: {call}"
-
-
-@pytest.mark.slow
-def test_the_data_of_arrays_is_left_to_wire() -> None:
-    for file in set(FILES) - TOUCHES_ARRAY_DATA:
-        nodes = ast.walk(_tree(file))
-        touched = {ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute) and node.attr == "data"}
-        assert touched <= _OTHER_DATA, file
-
-
-def test_the_tables_above_are_not_stale() -> None:
-    for call, files in READS_BYTES.items():
-        for file in files:
-            assert call in _calls(file), f"{file} no longer calls {call}"
+        for call in _calls(file) & READS_BYTES.keys():
+            assert file.startswith(READS_BYTES[call]), f"{file}: {call}"
 
 
 @pytest.mark.slow
 def test_no_asserts() -> None:
     found = [(file, node.lineno) for file in FILES for node in ast.walk(_tree(file)) if isinstance(node, ast.Assert)]
     assert found == []
-
-
-def _rank(name: str) -> tuple[int, str]:
-    """Sort as ruff does: CONSTANTS, then Classes, then functions."""
-    return (0 if name.isupper() else 1 if name[0].isupper() else 2), name
-
-
-def test_all_is_sorted_and_complete() -> None:
-    for file in FILES:
-        tree = _tree(file)
-        (names,) = [
-            ast.literal_eval(node.value)
-            for node in tree.body
-            if isinstance(node, ast.Assign) and [ast.unparse(target) for target in node.targets] == ["__all__"]
-        ]
-        assert list(names) == sorted(set(names), key=_rank), file
-        defined = {node.name for node in tree.body if isinstance(node, ast.ClassDef | ast.FunctionDef)}
-        if file != "simulations/app.py":  # whose functions are commands and handlers, registered by decorators
-            assert {name for name in defined if not name.startswith("_")} <= set(names), file

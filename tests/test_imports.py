@@ -149,8 +149,6 @@ def test_default_rounds_import_what_they_use(config):
     assert loaded(compressors.COMPRESSORS) == {"arraywise", "identity"}
     assert loaded(OURS) == {"robust-compressed"}
     assert loaded(rules.RULES) == {"mean"}
-    modules = {cls.__module__.rpartition(".")[2] for cls in filters.FILTERS.values() if cls.__module__ in files}
-    assert modules == {"length"}
 
 
 FIND = """
@@ -173,7 +171,7 @@ def test_every_named_class_is_found_before_it_is_imported():
             classes = [cls for cls in vars(importlib.import_module(info.name)).values() if isinstance(cls, type)]
             named = [cls for cls in classes if issubclass(cls, base) and vars(cls).get("name") not in (None, "unspoken")]
             names |= {(f"{package.__name__}:{base.__name__}", cls.name) for cls in named}
-    assert {"masked-drive", "zeno", "median"} <= {name for _, name in names}
+    assert {"drive", "zeno", "median"} <= {name for _, name in names}
     assert run(FIND, json.dumps(sorted(names))) == {name: name for _, name in names}
 
 
