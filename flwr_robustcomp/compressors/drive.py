@@ -74,14 +74,14 @@ class Drive(ScaledBlocks):
     Wire: the header is u64 seed, u32 round, and u8 rotate + 2 unbiased_scale. The body is one scale per block in the model's
     dtype, then d bits, 1 for y >= 0. A rotated coordinate decodes to its block's scale with the bit's sign.
     docs/reference/wire-format.md specifies the blocks and the rotation; without rotation there is one block, and y = x. Updates
-    with rows of zeros travel as `MaskedDrive`, or as `NonZeros` without rotation.
+    with zeros travel as `NonZeros`.
 
     The scale embeds ||y||_1 or ||x||^2 / ||y||_1. The decoder enforces the configured seed, the current round, the flags, zero
     padding, scales that are finite and non-negative, bits that are all set in a block of scale zero, and entries that do not
-    overflow. An honest client could send any such payload, since y = c sign(y) has ||y||_1 / B = ||y||^2 / ||y||_1 = c.
+    overflow. An honest client could send any such payload, since y = c sign(y) has ||y||_1 / B = ||y||^2 / ||y||_1 = c. With
+    rotation, it always accepts the unbiased scale.
 
-    The unbiased scale is more vulnerable to label attacks on non-IID data. On a model whose all-zero rows are left out, the
-    guaranteed delta is 1/4 (`MaskedDrive`).
+    The unbiased scale is more vulnerable to label attacks on non-IID data.
 
     Examples
     --------
@@ -132,7 +132,7 @@ class Drive(ScaledBlocks):
 
     def check(self, payload: Payload) -> None:
         """Validate the header, the padding and the scales. A block with a zero scale must have only positive signs."""
-        self._check_header(payload, self._word, "rotate + 2 unbiased_scale")
+        self._check_header(payload, self._sender_of(payload)._word, "rotate + 2 unbiased_scale")
         check_padding(payload.body, payload.size)
         scales, sizes = self._scales(payload), self._lengths(payload.size)
         least, most = float(scales.min()), float(scales.max())
@@ -143,6 +143,11 @@ class Drive(ScaledBlocks):
         if most * payload.size > torch.finfo(payload.dtype).max:  # which bounds the norm and every entry
             with np.errstate(over="ignore"):  # what overflows is refused
                 self._check_range(payload, float((scales * np.sqrt(sizes)).max()) if self.rotate else 0.0)
+
+    def _sender_of(self, payload: Payload) -> Drive:
+        """Return the compressor that may have sent a payload. A rarely sampled node switches to the unbiased scale."""
+        has_switched = self.rotate and bool(int(payload.scalars[2]) & 2)
+        return self.with_scale(unbiased=True) if has_switched else self
 
     def _all_positive(self, payload: Payload, blocks: npt.NDArray[np.bool_]) -> bool:
         """Whether every sign bit is set in the blocks that ``blocks`` selects."""
@@ -165,7 +170,7 @@ class Drive(ScaledBlocks):
         A rotated block y of size B has the scale ||y||_1 / B, or ||y||^2 / ||y||_1 if unbiased. ||y||_1 / ||y||_2 lies in
         [1, sqrt(B)], and an entry of x is a sum of the y_j with factors +-1/sqrt(B).
         """
-        low, high = _BOUNDS[self.rotate, self.unbiased_scale][order]
+        low, high = _BOUNDS[self.rotate, self._sender_of(payload).unbiased_scale][order]
         scales, sizes = self._scales(payload), self._lengths(payload.size)
         with np.errstate(over="ignore"):  # the upper bound may be infinite
             return array_norm(scales * sizes**low, order), array_norm(scales * sizes**high, order)

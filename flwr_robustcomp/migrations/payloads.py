@@ -1,4 +1,4 @@
-"""Conversion of stored payloads whose formats no peer sends any more. Each result decodes to the same bits as its original."""
+"""Conversion of stored payloads whose formats no peer sends any more."""
 
 from __future__ import annotations
 
@@ -7,22 +7,39 @@ import struct
 from collections.abc import Sequence
 
 import numpy as np
+import numpy.typing as npt
 from flwr.app import Array
 
-from flwr_robustcomp import wire
+from flwr_robustcomp import compressors, wire
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.coding.masks import Floats
-from flwr_robustcomp.compressors.coding.values import rounded, values_from_bytes
-from flwr_robustcomp.compressors.payload import DTYPE_NAMES, torch_dtype
+from flwr_robustcomp.compressors.coding.masks import Floats, Mask, read_mask
+from flwr_robustcomp.compressors.coding.values import as_numpy, rounded, values_from_bytes, values_to_bytes
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes, rotate
+from flwr_robustcomp.compressors.ops.norms import magnitudes, squares
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, Payload, torch_dtype, working_dtype
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.randomness import random_signs, splitmix64
 from flwr_robustcomp.wire.packed import IDENTITY, pack_encoded
 
-__all__ = ["ARRAYWISE_2", "is_drawn_by_keys", "upgraded_arraywise", "upgraded_random_k"]
+__all__ = [
+    "ARRAYWISE_2",
+    "MASKED_DRIVE",
+    "is_drawn_by_keys",
+    "unmasked_drive",
+    "upgraded_arraywise",
+    "upgraded_masked_drive",
+    "upgraded_random_k",
+]
 
 ARRAYWISE_2 = "robustcomp/arraywise/2"
 """The stype of the payloads that release 0.8.0 wrote below one bit."""
+
+MASKED_DRIVE = "robustcomp/masked-drive/1"
+"""The stype with which releases up to 1.0.0 sent a ``drive`` update that had rows of zeros."""
+
+_MASKED_HEADER = struct.Struct("<QIBI?")  # that of drive, bytes of the mask, and whether sparse chunks travel as entries
+_SPARSE = MAX_BLOCK // 5
 
 _ARRAYWISE_HEADER = struct.Struct("<QIBIII")  # seed, round, 0, arrays, exact arrays, bytes of the mask
 _SUBSPACE = struct.Struct("<BII")  # folds, phase, and how many u32 numbers of unfolded arrays follow
@@ -42,7 +59,7 @@ def upgraded_arraywise(array: Array, model_shapes: Sequence[Shape] = ()) -> Arra
     version 3 can describe, so the result takes as many bytes as the dense arrays.
     """
     shape = tuple(array.shape)
-    shapes = tuple(model_shapes) if shape == (sum(map(math.prod, model_shapes)),) else (shape,)
+    shapes = _shapes_in(array, model_shapes)
     try:
         seed, round_, *_ = _ARRAYWISE_HEADER.unpack_from(array.data)
         compressor = Arraywise(seed=seed).for_round(round_)
@@ -53,6 +70,11 @@ def upgraded_arraywise(array: Array, model_shapes: Sequence[Shape] = ()) -> Arra
     encoded = exact.encode_values(rounded(x, array.dtype), array.dtype)
     converted = pack_encoded(encoded, exact, x.size, array.dtype)
     return Array(array.dtype, shape, converted.stype, converted.data)
+
+
+def _shapes_in(array: Array, model_shapes: Sequence[Shape]) -> tuple[Shape, ...]:
+    shape = tuple(array.shape)
+    return tuple(model_shapes) if shape == (sum(map(math.prod, model_shapes)),) else (shape,)
 
 
 def _decoded(array: Array, compressor: Arraywise, shapes: Sequence[Shape]) -> Floats:
@@ -124,3 +146,87 @@ def upgraded_random_k(array: Array) -> Array:
     x = torch.zeros(size, dtype=values.dtype, device="cpu")
     x[torch.from_numpy(positions)] = values * (size / k) if flags & _UNBIASED else values
     return wire.pack(IDENTITY.compress(x.reshape(tuple(array.shape))), IDENTITY)
+
+
+def upgraded_masked_drive(array: Array, model_shapes: Sequence[Shape]) -> Array:
+    """Convert a payload of `MASKED_DRIVE` into one of ``identity`` that decodes to the same bits."""
+    plain, touched = _read_masked_drive(array, model_shapes)
+    drive, payload = wire.unpack_trusted(plain)
+    x = drive.decode(payload)
+    x[torch.from_numpy(~touched)] = 0
+    return wire.pack(IDENTITY.compress(x.reshape(payload.shape)), IDENTITY)
+
+
+def unmasked_drive(array: Array, model_shapes: Sequence[Shape]) -> Array:
+    """Convert a payload of `MASKED_DRIVE` into the one of ``drive`` from which its norms and inner products were taken."""
+    return _read_masked_drive(array, model_shapes)[0]
+
+
+def _read_masked_drive(array: Array, model_shapes: Sequence[Shape]) -> tuple[Array, Mask]:
+    """Return a payload as one of ``drive``, and the mask of its touched coordinates; `WireError` if it is malformed.
+
+    A chunk is `MAX_BLOCK` coordinates or the remainder, and a segment is the part of a row in a chunk. The body has the mask
+    of the touched segments, the scales and the signs of the touched chunks, and last the entries of the sparse ones.
+    """
+    if array.dtype not in DTYPE_NAMES or len(array.data) < _MASKED_HEADER.size:
+        raise WireError(f"a payload of {MASKED_DRIVE} is cut short, or is not of floats")
+    *scalars, mask_size, has_entries = _MASKED_HEADER.unpack_from(array.data)
+    body = array.data[_MASKED_HEADER.size :]
+    drive = compressors.Drive.from_scalars(tuple(scalars))
+    dtype = torch_dtype(array.dtype)
+    lengths = _segment_lengths(_shapes_in(array, model_shapes))
+    touched = read_mask(body[:mask_size], lengths.size).repeat(lengths)
+    d = touched.size
+
+    counts = np.add.reduceat(touched, np.arange(0, d, MAX_BLOCK), dtype=np.int64)
+    is_full = np.arange(counts.size) < d // MAX_BLOCK
+    is_sparse = has_entries & is_full & (counts > 0) & (counts <= _SPARSE)
+    is_sent = (counts > 0) & ~is_sparse
+    chunk_of_block = np.minimum(np.arange(len(block_sizes(d))), counts.size - 1)
+    sent_bytes = np.append(is_sent[chunk_of_block].repeat(dtype.itemsize), is_sent.repeat(MAX_BLOCK // 8)[: (d + 7) // 8])
+    end = mask_size + np.count_nonzero(sent_bytes)
+    if len(body) < end:
+        raise WireError(f"a payload of {MASKED_DRIVE} is cut short")
+
+    zeros = drive.compress(torch.zeros(d, dtype=dtype, device="cpu"))
+    plain = np.frombuffer(zeros.body, np.uint8).copy()
+    plain[sent_bytes] = np.frombuffer(body[mask_size:end], np.uint8)
+    if has_entries:
+        x = _sparse_entries(body[end:], touched & is_sparse.repeat(MAX_BLOCK)[:d], drive, dtype)
+        _write_chunks(plain, x, np.flatnonzero(is_sparse), drive, dtype)
+    return wire.pack(Payload(tuple(array.shape), dtype, zeros.scalars, plain.tobytes()), drive), touched
+
+
+def _segment_lengths(shapes: Sequence[Shape]) -> npt.NDArray[np.int64]:
+    rows = [shape[0] if len(shape) > 1 else 1 for shape in shapes]
+    row_ends = np.cumsum(np.repeat([math.prod(shape) // count for shape, count in zip(shapes, rows, strict=True)], rows))
+    return np.diff(np.union1d(row_ends, np.arange(0, row_ends[-1], MAX_BLOCK)))
+
+
+def _sparse_entries(body: bytes, places: Mask, drive: compressors.Drive, dtype: torch.dtype) -> Floats:
+    """Decode the entries of the sparse chunks, which are one body of ``eden`` at four bits, into a vector of zeros."""
+    eden = compressors.Eden(bits=4, seed=drive.seed ^ 1).for_round(drive.round_)
+    shape = (int(np.count_nonzero(places)),)
+    packed = wire.pack(Payload(shape, working_dtype(dtype), (eden.seed, eden.round_, eden.bits), body), eden)
+    entries = as_numpy(eden.decode(wire.unpack_trusted(packed)[1]))
+    x = np.zeros(places.size, entries.dtype)
+    x[places] = entries
+    return x
+
+
+def _write_chunks(
+    body: npt.NDArray[np.uint8], x: Floats, chunks: npt.NDArray[np.intp], drive: compressors.Drive, dtype: torch.dtype
+) -> None:
+    """Write the scales and the signs of some full chunks of x to their places in a ``body`` of ``drive``."""
+    first_sign = len(block_sizes(x.size)) * dtype.itemsize
+    for chunk in chunks.tolist():
+        first = chunk * MAX_BLOCK
+        entries = x[first : first + MAX_BLOCK]
+        rotated = rotate(entries, drive.seed, drive.round_, first=first)
+        l1_norm = magnitudes(rotated[None])
+        if not l1_norm.any():
+            continue
+        scale = torch.from_numpy(squares(entries[None]) / l1_norm if drive.unbiased_scale else l1_norm / MAX_BLOCK).to(dtype)
+        if scale.any():
+            body[chunk * dtype.itemsize :][: dtype.itemsize] = np.frombuffer(values_to_bytes(scale), np.uint8)
+            body[first_sign + first // 8 :][: MAX_BLOCK // 8] = np.packbits(rotated >= 0, bitorder="little")
