@@ -13,7 +13,7 @@ from typing import IO
 
 from flwr_robustcomp._internal.files import open_regular
 from flwr_robustcomp._internal.user_files import SIGNATURES, ZIP, check_unpacked, decompressed
-from flwr_robustcomp.simulations.problems.arrow_sizes import arrow_file_sizes, arrow_stream_sizes, parquet_sizes
+from flwr_robustcomp.simulations.problems.arrow_sizes import arrow_sizes, parquet_sizes
 
 __all__ = ["check_files"]
 
@@ -82,7 +82,6 @@ _MEASURES: dict[bytes, _Measure] = {
     **{signature: functools.partial(_stream_sizes, codec) for codec, signature in _CODECS.items()},
     ZIP: _zip_sizes,
     b"PAR1": parquet_sizes,
-    b"ARROW1": arrow_file_sizes,
-    b"\xff\xff\xff\xff": arrow_stream_sizes,
+    b"ARROW1|\xff\xff\xff\xff": arrow_sizes,
 }
 """How to measure each format, by the pattern of its first bytes."""
