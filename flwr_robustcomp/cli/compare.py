@@ -56,7 +56,6 @@ def compare_command(
 ) -> None:
     """Compare all combinations of strategies, compressors, attacks, Byzantine counts and seeds."""
     from flwr_robustcomp.observers.records.tensorboard import tensorboard
-    from flwr_robustcomp.simulations.apps.versions import with_recorded_app
     from flwr_robustcomp.simulations.comparison.compare import compare, load_suite
     from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
     from flwr_robustcomp.simulations.records.provenance import note_start
@@ -71,7 +70,6 @@ def compare_command(
     values = assignments("set", changes or [])
     with checking(), quiet_flower(), collecting_warnings() as warnings:  # this reads the data, and builds every strategy
         loaded = {path.stem: load_suite(or_example(path), values, out) for path in suites}
-        loaded = {name: with_recorded_app(suite, out, record=False) for name, suite in loaded.items()}
         cells = {name: suite.cells() for name, suite in loaded.items()}
     require(len(loaded) == len(suites), "suites", [p.stem for p in suites], "files of different names")
     total = sum({cell.scenario.key: cell.scenario.rounds for members in cells.values() for cell in members}.values())

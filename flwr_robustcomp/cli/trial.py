@@ -7,7 +7,6 @@ import math
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -67,7 +66,6 @@ def trial_command(
     ] = False,
 ) -> None:
     """Measure what your own Flower app gains and loses with the plugin, and print the diff that adds it."""
-    from flwr_robustcomp.simulations.apps.versions import with_recorded_app
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.records.redaction import check_arguments
     from flwr_robustcomp.simulations.report import report
@@ -89,7 +87,6 @@ def trial_command(
     say(f"Running the first round of {folder.name} as it is ...")
     trial = plan(app, nodes, seeds, search=search, root_partition=root_partition)
     freeze_imports()
-    trial = replace(trial, suite=with_recorded_app(trial.suite, out))
     first = first_stage(trial, is_thorough=every_recipe)
     failure = None
     reuse = Reuse()

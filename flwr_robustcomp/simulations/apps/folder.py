@@ -26,14 +26,13 @@ from pathlib import Path
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.simulations.apps.copies import close_logs, copy_writable, make_folder, remove_copy, restore, try_link
-from flwr_robustcomp.simulations.records import digests
 from flwr_robustcomp.simulations.scenario import RunConfig, load_toml
 from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, FlowerApp
 
 __all__ = [
-    "CONTENTS",
     "Manifest",
     "Workspace",
+    "app_entries",
     "archive",
     "digest",
     "read_manifest",
@@ -41,9 +40,6 @@ __all__ = [
     "remove_workspaces_of",
     "workspace",
 ]
-
-CONTENTS: dict[str, str] = {}
-"""For each `digest` that this process has taken, that of the same files without comments and line ends."""
 
 _COLLECT_SECONDS = 3.0
 _TOOLING = (".git", ".flwr", ".idea", ".vscode", ".*_cache", ".*.swp", ".DS_Store", "__pycache__", "node_modules")
@@ -80,7 +76,7 @@ def read_manifest(folder: Path, overrides: RunConfig) -> Manifest:
     return Manifest(str(entries.get("project.name", folder.name)), server, client, config | overrides)
 
 
-def _entries(folder: Path) -> Iterator[Path]:
+def app_entries(folder: Path) -> Iterator[Path]:
     """Yield the app's files and folders, parents first. Links to folders are not followed."""
     for path in sorted(folder.iterdir()):
         if any(fnmatch.fnmatch(path.name, pattern) for pattern in _TOOLING):
@@ -89,29 +85,25 @@ def _entries(folder: Path) -> Iterator[Path]:
             yield path
         elif path.is_dir() and not any((path / marker).exists() for marker in _MARKERS):
             yield path
-            yield from () if path.is_symlink() else _entries(path)
+            yield from () if path.is_symlink() else app_entries(path)
 
 
 def digest(folder: Path, ignore: Path | None = None) -> str:
     """Hash the names and contents of the app's files, except Markdown, logs, diffs and the file ``ignore``."""
     total = hashlib.sha256()
-    files = {}
-    for path in _entries(folder):
+    for path in app_entries(folder):
         if path.is_file() and path != ignore and path.suffix not in (".md", ".log", ".out", ".diff"):
             with path.open("rb") as file:
                 total.update(os.fsencode(path.relative_to(folder)) + hashlib.file_digest(file, "sha256").digest())
-            files[path.relative_to(folder).as_posix()] = digests.of_file(path)
-    exact = total.hexdigest()[:16]
-    CONTENTS[exact] = digests.of_files(files).partition(":")[2]
-    return exact
+    return total.hexdigest()[:16]
 
 
 def archive(folder: Path) -> bytes:
     """Return the app as ZIP bytes for a remote worker, including the contents of symlinked folders."""
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w", strict_timestamps=False) as zipped:
-        for entry in _entries(folder):
-            for path in (entry, *(_entries(entry) if entry.is_symlink() and entry.is_dir() else ())):
+        for entry in app_entries(folder):
+            for path in (entry, *(app_entries(entry) if entry.is_symlink() and entry.is_dir() else ())):
                 zipped.write(path, path.relative_to(folder))
     return buffer.getvalue()
 
@@ -219,7 +211,7 @@ def remove_workspaces_of(sweep: str) -> None:
 
 
 def _copy(origin: Path, folder: Path) -> None:
-    for path in _entries(origin):
+    for path in app_entries(origin):
         copy = folder / path.relative_to(origin)
         if path.is_file():
             copy_writable(path, copy)

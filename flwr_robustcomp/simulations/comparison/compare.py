@@ -13,7 +13,6 @@ from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.observers.records.curves import CELLS_FILE, Curves, Observe, read_cells, read_curves
 from flwr_robustcomp.observers.records.record import writing
 from flwr_robustcomp.observers.records.schema import CellLine
-from flwr_robustcomp.simulations.apps.versions import with_recorded_app
 from flwr_robustcomp.simulations.comparison.summary import Row, headline, summarize, worst_cases
 from flwr_robustcomp.simulations.records.attacked import was_never_attacked
 from flwr_robustcomp.simulations.records.caveats import MARK, caveats_of
@@ -105,7 +104,7 @@ def compare(
     SweepError
         If some runs failed. Its ``findings`` are those of the others.
     """
-    suites = {name: with_recorded_app(_resolved(suite), out) for name, suite in suites.items()}
+    suites = {name: _resolved(suite) for name, suite in suites.items()}
     scenarios = [cell.scenario for suite in suites.values() for cell in suite.cells()]
     try:
         curves = run_cells(

@@ -1,14 +1,12 @@
-"""Digests of code and data, as ``BYTES:CONTENT``. The second part ignores comments and line ends."""
+"""Digests of the bytes of a run's code and data, and their comparison with those in a folder's index."""
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import functools
 import hashlib
 import os
 import stat
-import warnings
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -24,11 +22,10 @@ __all__ = [
     "differing",
     "inputs_of",
     "newest_digests",
+    "of_bytes",
     "of_file",
     "of_files",
-    "of_source",
     "stamp_of",
-    "syntax",
 ]
 
 OUTDATED = "it used an earlier version of "
@@ -38,12 +35,12 @@ UNCHECKED = "it may be outdated, because another run with the same code no longe
 """The warning of a run that a sweep did not ask for, when it found others outdated."""
 
 PACKAGE = "the package flwr_robustcomp"
-"""The input that every run has. Its digest is ``VERSION:CONTENT``."""
+"""The input that every run has. Its digest is ``VERSION:SOURCE``."""
 
-UNKNOWN = "unknown:unknown"
+UNKNOWN = "unknown"
 """Stands for a version of a file that cannot be read, or no longer."""
 
-_TEXT = (".csv", ".json", ".toml", ".tsv", ".txt", ".yaml", ".yml")
+_DIGITS = 16
 
 
 class Stamp(NamedTuple):
@@ -55,14 +52,8 @@ class Stamp(NamedTuple):
 
 
 def differing(recorded: Mapping[str, str], present: Mapping[str, str]) -> list[str]:
-    """Return the recorded names whose present digest is missing, or differs in the last part that both have."""
-    names = []
-    for name, digest in sorted(recorded.items()):
-        shared_parts = zip(digest.split(":"), present.get(name, "").split(":"), strict=False)
-        before, now = list(shared_parts)[-1]
-        if before != now:
-            names.append(name)
-    return names
+    """Return the recorded names whose present digest is missing or differs."""
+    return [name for name, digest in sorted(recorded.items()) if present.get(name) != digest]
 
 
 def inputs_of(line: CellLine) -> dict[str, str]:
@@ -95,34 +86,12 @@ def of_file(file: Path) -> str:
 
 def of_files(digests: Mapping[str, str]) -> str:
     """Combine the digests of files with their names, in the given order."""
-    parts = []
-    for part in (0, 1):
-        entries = (os.fsencode(name) + digest.split(":")[part].encode() for name, digest in digests.items())
-        parts.append(_short(b"".join(entries)))
-    return ":".join(parts)
+    return of_bytes(b"".join(os.fsencode(name) + digest.encode() for name, digest in digests.items()))
 
 
-@functools.cache
-def of_source(source: bytes) -> str:
-    """Return the digest of Python source. Its content is the syntax tree, without the empty fields that newer Pythons add."""
-    words = []
-    for node in syntax(source):
-        words.append(type(node).__name__)
-        for name, value in ast.iter_fields(node):
-            if value is not None:
-                entries = value if isinstance(value, list) else [value]
-                words += [name if isinstance(entry, ast.AST) else f"{name}={entry!a}" for entry in entries]
-    content = " ".join(words).encode() if words else source
-    return f"{_short(source)}:{_short(content)}"
-
-
-def syntax(source: bytes) -> list[ast.AST]:
-    """Return all nodes of the syntax tree; none for a compiled extension, or for a fault that importing it reports."""
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            return list(ast.walk(ast.parse(source)))
-    except (SyntaxError, ValueError):
-        return []
+def of_bytes(data: bytes) -> str:
+    """Return the digest of a file's content."""
+    return hashlib.sha256(data).hexdigest()[:_DIGITS]
 
 
 @functools.cache
@@ -131,18 +100,6 @@ def _of_version(file: Path, stamp: Stamp | None) -> str:
         return UNKNOWN
     try:
         with file.open("rb") as stream:
-            if file.suffix == ".py":
-                return of_source(stream.read())
-            exact = content = hashlib.file_digest(stream, "sha256")
-            if file.suffix.lower() in _TEXT:
-                content = hashlib.sha256()
-                stream.seek(0)
-                for line in stream:
-                    content.update(line.rstrip(b"\r\n") + b"\n")
+            return hashlib.file_digest(stream, "sha256").hexdigest()[:_DIGITS]
     except OSError:  # whatever needs the file says so
         return UNKNOWN
-    return f"{exact.hexdigest()[:16]}:{content.hexdigest()[:16]}"
-
-
-def _short(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()[:16]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,9 +12,10 @@ from flwr_robustcomp._internal.files import files_below
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.component import Component, flatten
 from flwr_robustcomp.errors import ConfigurationError, printable
+from flwr_robustcomp.simulations.apps.folder import app_entries
 from flwr_robustcomp.simulations.records import digests
 from flwr_robustcomp.simulations.records.digests import Stamp, stamp_of
-from flwr_robustcomp.simulations.records.modules import Module, is_local, loaded_digest, modules_of
+from flwr_robustcomp.simulations.records.modules import Module, imported_packages, is_local, loaded_digest, modules_of
 from flwr_robustcomp.simulations.records.packages import package_digests
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -39,11 +41,10 @@ class RunFiles:
         Whether the scenario has an import path.
     is_users : bool
         Whether the run depends on the user's code or data at all. A data set of their choice on the Hub counts too.
-    packages : dict
-        The versions of the installed packages whose rules it runs.
     """
 
     def __init__(self, scenario: Scenario) -> None:
+        self._scenario = scenario
         self.has_code = False
         self._data_name = str(scenario.problem.params.get("data", ""))
         self._modules: dict[str, Module] = {}
@@ -58,13 +59,26 @@ class RunFiles:
                 paths = parameters if is_parameter else self._settings
                 paths[printable(text)] = _absolute(text)
         self.is_users = bool(self.has_code or self._settings or scenario.app or _is_hub_name(self._data_name))
-        self.packages = package_digests({text for _, text, _ in _texts(scenario)})
         self._given = parameters | self._settings
         self._named = _named_files(self._modules.values()) | self._given
         self._stamps = {name: self._stamps_below(path) for name, path in self._named.items()}
         self._forget_old_problems()
         self._data = {name: self._digest(path) for name, path in self._settings.items()}
         self._loaded()  # so that an edit during the run is not taken for the source that runs
+
+    @functools.cached_property
+    def packages(self) -> Inputs:
+        """The versions of the installed packages that the run imports."""
+        imported = {name.partition(".")[0] for name in self._modules}
+        if any(text == "byzfl" for _, text, _ in _texts(self._scenario)):
+            imported.add("byzfl")
+        sources = [module.file for module in self._modules.values()]
+        if self._scenario.app:
+            sources += app_entries(Path(self._scenario.app.path))
+        for file in sources:
+            if file.suffix == ".py" and file.is_file():
+                imported |= imported_packages(file)
+        return package_digests(imported)
 
     def check_loaded(self) -> None:
         """Raise `ConfigurationError` if this process runs another version of a module than its file has."""
@@ -128,7 +142,7 @@ class RunFiles:
 
 def checked_files(scenarios: Mapping[str, Scenario]) -> dict[str, RunFiles]:
     """Return the files of each scenario by its key; `ConfigurationError` if this process has loaded outdated code."""
-    texts = {key: tuple(_texts(scenario)) for key, scenario in scenarios.items()}
+    texts = {key: (scenario.app and scenario.app.path, *_texts(scenario)) for key, scenario in scenarios.items()}
     distinct = {texts[key]: scenario for key, scenario in scenarios.items()}
     by_texts = {named: RunFiles(scenario) for named, scenario in distinct.items()}
     for files in by_texts.values():

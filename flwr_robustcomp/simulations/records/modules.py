@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from flwr_robustcomp.simulations.records import digests
 
-__all__ = ["Module", "is_local", "loaded_digest", "modules_of"]
+__all__ = ["Module", "imported_packages", "is_local", "loaded_digest", "modules_of"]
 
 _PYC_HEADER = 16
 _SYSTEM = ("/dev/", "/proc/", "/sys/", f"{Path(__file__).parents[2]}{os.sep}", f"{Path(contextlib.__file__).parent}{os.sep}")
@@ -65,6 +65,12 @@ def modules_of(named: str) -> Iterator[Module]:
             yield Module(name, file, label, frozenset())
 
 
+def imported_packages(file: Path) -> set[str]:
+    """Return the top-level packages that a source file may import."""
+    imports, _ = _mentions(file.read_bytes(), None)
+    return {name.partition(".")[0] for name in imports}
+
+
 def loaded_digest(module: Module) -> str:
     """Return the digest of the source that this process has imported, or would import."""
     loaded = sys.modules.get(module.name)
@@ -82,7 +88,7 @@ def loaded_digest(module: Module) -> str:
         if is_comparable and not _compiled(source).issuperset(running):
             return digests.UNKNOWN
         _imported[module.file] = identity, source
-    return digests.of_source(source)
+    return digests.of_bytes(source)
 
 
 def _may_be_edited(module: Module) -> bool:
@@ -119,7 +125,11 @@ def _compiled(source: bytes) -> frozenset[CodeType]:
 @functools.cache
 def _mentions(source: bytes, package: str | None) -> tuple[list[str], frozenset[str]]:
     """Return the modules that a source may import, and its strings."""
-    nodes = digests.syntax(source)
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            nodes = list(ast.walk(ast.parse(source)))
+    except (SyntaxError, ValueError):  # a compiled extension, or a fault that importing it reports
+        return [], frozenset()
     strings = frozenset(node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))
     return [name for node in nodes for name in _imports(node, package)], strings
 

@@ -1,9 +1,11 @@
-"""The installed code on which a result depends: this package's source, and the libraries whose rules a scenario can name."""
+"""The installed code on which a result depends: this package's source, and the libraries that a run imports."""
 
 from __future__ import annotations
 
 import functools
 import hashlib
+import importlib.metadata
+import sys
 from collections.abc import Collection
 from pathlib import Path
 
@@ -18,11 +20,18 @@ _ROOT = Path(__file__).parents[2]
 _ONLY_SHOWING = ("cli/", "simulations/comparison/", "simulations/report/")
 """The parts of this package that present results, and cannot change one."""
 
+_LIBRARIES = ("flwr", "flwr-datasets", "numpy", "scikit-learn", "torch")
+"""The distributions with which the built-in problems and rules compute."""
 
-def package_digests(names: Collection[str]) -> dict[str, str]:
-    """Return the versions of the packages behind a scenario that has these ``names``, as inputs of its run."""
-    libraries = ["flwr", "byzfl"] if "byzfl" in names else ["flwr"]
-    versions = {f"the package {name}": str(version_of(name)) for name in libraries}
+_distributions = functools.cache(importlib.metadata.packages_distributions)
+
+
+def package_digests(imported: Collection[str]) -> dict[str, str]:
+    """Return the versions of this package and its libraries, and of the ``imported`` top-level packages that are installed."""
+    libraries = set(_LIBRARIES)
+    for package in set(imported) - {"flwr_robustcomp", *_LIBRARIES, *sys.stdlib_module_names}:
+        libraries.update(_distributions().get(package, ()))
+    versions = {f"the package {name}": str(version_of(name)) for name in sorted(libraries)}
     return {PACKAGE: f"{__version__}:{_source_digest(_ROOT)}", **versions}
 
 

@@ -35,16 +35,15 @@ class Reuse:
         The keys of the runs that were taken from the folder, and of those that have run instead.
     confirmed : set of str
         The keys of the runs whose first round has repeated.
-    outdated : dict
-        The new first round of each run that did not repeat and has not run since; None if that round has failed.
+    outdated : set of str
+        The keys of the runs whose first round did not repeat, and that have not run since.
     """
 
     def __init__(self) -> None:
         self.reused: set[str] = set()
         self.finished: set[str] = set()
         self.confirmed: set[str] = set()
-        self.outdated: dict[str, FirstRound | None] = {}
-        self._irreproducible: list[str] = []
+        self.outdated: set[str] = set()
 
     def unchecked(self, index: RunIndex, runs: Mapping[str, Scenario]) -> dict[str, Scenario]:
         """Return the runs whose first round must be repeated before they are reused."""
@@ -62,23 +61,21 @@ class Reuse:
             records[key] |= {record["round"]: record for record in new}
 
         def end(key: str, result: Attempt) -> None:
-            if result.failure is not None:  # the whole run will say why
-                self.outdated[key] = None
-                reasons.append("result")
-                return
             repeated = FirstRound(list(records[key].values()), result.evidence.fingerprint)
-            reason = difference(index.first_round(key), repeated, index.metric(key))
+            has_failed = result.failure is not None  # the whole run will say why
+            reason = "result" if has_failed else difference(index.first_round(key), repeated, index.metric(key))
             if reason is None:
                 self.confirmed.add(key)
             else:
-                self.outdated[key] = repeated
+                self.outdated.add(key)
                 reasons.append(printable(reason))
 
         workers.run(runs, keep, end, repeats=True)
         if reasons:
             _LOG.warning(
                 "note: the first round no longer gives the recorded %s, so %d of %d checked runs start again. "
-                "Their data or code have changed, or are not reproducible",
+                "Their data or code have changed. If not, seed the generators that your code creates, "
+                "and keep no state between runs",
                 listed(sorted(set(reasons))),
                 len(reasons),
                 len(runs),
@@ -91,23 +88,11 @@ class Reuse:
         self.check(index, self.unchecked(index, cells), workers)
         return [cell for key, cell in cells.items() if key in self.outdated or not index.is_done(key)]
 
-    def note_run(self, key: str, first_round: FirstRound, metric: str) -> None:
-        """Note a run that has just finished. If it differs from its own repeat too, no edit was the cause."""
+    def note_run(self, key: str) -> None:
+        """Note a run that has just finished."""
         self.finished.add(key)
         self.reused.discard(key)
-        repeated = self.outdated.pop(key, None)
-        if repeated is not None and difference(repeated, first_round, metric) is not None:
-            self._irreproducible.append(key)
-
-    def explain_irreproducible(self) -> None:
-        """Say why some runs will never be reused, if any were noted since the last call."""
-        if self._irreproducible:
-            _LOG.warning(
-                "note: %d of the runs are not reproducible, so they are never reused: their first round differs each time. "
-                "Seed the generators that your code creates, and keep no state between runs",
-                len(self._irreproducible),
-            )
-            self._irreproducible.clear()
+        self.outdated.discard(key)
 
     def summary(self, out: Path) -> list[str]:
         """Return a line on how many runs were reused, and how to run them again; none if there were none."""

@@ -12,7 +12,6 @@ from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, Curves, Observ
 from flwr_robustcomp.observers.records.presence import simulating
 from flwr_robustcomp.observers.records.record import Recorder, RoundRecord, SkippedLine
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
-from flwr_robustcomp.simulations.records.first_round import FirstRound
 from flwr_robustcomp.simulations.records.run_index import RunIndex
 from flwr_robustcomp.simulations.runs.dispatch import Workers
 from flwr_robustcomp.simulations.runs.quiet import quiet_flower
@@ -51,9 +50,9 @@ def run_cells(
 ) -> Curves:
     """Run many scenarios and return the round records of each, reusing complete runs that are recorded in ``out``.
 
-    A recorded run starts again if this package, Flower or a file of its own has changed, or if it has the user's code or data
-    and its first round now gives another result. No callback sees that check. The old run stays in the folder until the new one
-    has finished.
+    A recorded run starts again if this package, a library that it imports or a byte of its files has changed, or if it has the
+    user's code or data and its first round now gives another result. No callback sees that check. The old run stays in the
+    folder until the new one has finished.
 
     Parameters
     ----------
@@ -104,7 +103,7 @@ def run_cells(
             todo = {key: cell for key, cell in cells.items() if key in todo or key in stale}
         kept = {key: cell for key, cell in cells.items() if key not in todo}
         index.restore(kept)
-        index.mark_related(reuse.outdated.keys() & todo.keys(), reuse.finished | reuse.confirmed)
+        index.mark_related(reuse.outdated & todo.keys(), reuse.finished | reuse.confirmed)
         index.reuse(kept)
         reuse.reused |= kept.keys() - reuse.finished
         known = index.curves
@@ -142,7 +141,6 @@ def _run(
     with Recorder(out / ROUNDS_FILE) as recorder, Recorder(out / COSTS_FILE) as costs, simulating(out):
         seen = dict.fromkeys(todo, -1)
         last_rounds: dict[str, list[RoundRecord]] = {}
-        first_rounds: dict[str, dict[int, RoundRecord]] = {key: {} for key in todo}
 
         def announce(key: str, records: list[RoundRecord]) -> None:
             new = [record for record in records if record["round"] > seen[key]]  # Ray may repeat a run
@@ -157,7 +155,6 @@ def _run(
         def keep(key: str, records: list[RoundRecord]) -> None:
             earlier = [record for record in records if record["round"] < todo[key].rounds]
             last_rounds[key] = [record for record in records if record["round"] == todo[key].rounds]
-            first_rounds[key] |= {record["round"]: record for record in records if record["round"] <= 1}
             for record in earlier:
                 recorder({"cell": key, **record})
             announce(key, earlier)
@@ -166,8 +163,7 @@ def _run(
             last = last_rounds.pop(key, [])
             if result.failure is None:
                 index.finish(key, result.warnings, result.evidence, last)
-                first_round = FirstRound(list(first_rounds.pop(key).values()), result.evidence.fingerprint)
-                reuse.note_run(key, first_round, index.metric(key))
+                reuse.note_run(key)
                 costs({"cell": key, **result.cost})
                 announce(key, last)
             else:
@@ -175,7 +171,6 @@ def _run(
                 failures[key] = result
 
         workers.run(todo, keep, end)
-    reuse.explain_irreproducible()
     if failures:
         error = SweepError(_in_one_line({key: str(result.failure) for key, result in failures.items()}))
         error.details = "\n".join(dict.fromkeys(result.traceback for result in failures.values() if result.traceback))

@@ -115,8 +115,6 @@ def edit(name, old, new):
         (("own_attack.py", "-x", "-2 * x"), ["attack"]),
         (("own_net.py", "nn.Linear", "nn.Tanh(), nn.Linear"), ["model"]),
         (("data/rows.csv", "5,", "500,"), list(RUNS)),
-        (("own_rule.py", "\n", "  # a note\r\n\r\n"), []),
-        (("data/rows.csv", "\n", "\r\n"), []),
         (("notes.py", "", "pass"), []),
     ],
 )

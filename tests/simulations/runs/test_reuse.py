@@ -1,7 +1,6 @@
 """A recorded run with the user's code or data is reused only if its first round gives the same result again."""
 
 import importlib
-import subprocess
 import sys
 from pathlib import Path
 
@@ -117,7 +116,7 @@ def test_a_run_starts_again_after_an_edit_that_no_digest_shows(own, caplog):
     ran(PLAIN, own)
     write("0.7")
     assert ran(PLAIN, own) == [own]
-    assert "1 of 1" in caplog.text and "never reused" not in caplog.text
+    assert "1 of 1" in caplog.text
     assert read_curves(OUT) == run_cells([PLAIN, own], Path("fresh"))
 
 
@@ -164,10 +163,10 @@ def test_a_run_that_was_set_aside_comes_back_only_with_its_data():
     assert ran(OWN) == [OWN]
 
 
-def test_code_that_is_not_reproducible_runs_again_and_is_named(caplog):
+def test_code_that_is_not_reproducible_runs_again():
     runs = [PLAIN.varied(strategy="reused_rule:Unseeded", seed=seed) for seed in range(2)]
     ran(*runs)
-    assert ran(*runs) and "never reused" in caplog.text
+    assert ran(*runs) == runs
 
 
 def test_sweeps_of_one_command_check_and_run_a_scenario_once(started):
@@ -219,6 +218,14 @@ def test_a_run_starts_again_after_an_edit_of_a_rule_of_this_package(monkeypatch)
     assert [ran(PLAIN), ran(PLAIN)] == [[PLAIN], []]
     monkeypatch.setattr(packages, "version_of", lambda name: "99.0")
     assert ran(PLAIN) == [PLAIN]
+
+
+def test_a_run_starts_again_after_an_upgrade_of_a_library_that_its_code_imports(monkeypatch):
+    Path("reused_rule.py").write_text(f"import rich\n{RULE}")
+    ran(PLAIN, OWN)
+    installed = packages.version_of
+    monkeypatch.setattr(packages, "version_of", lambda name: "99.0" if name == "rich" else installed(name))
+    assert ran(PLAIN, OWN) == [OWN]
 
 
 def first_round(step, beside=(), **figures):
@@ -310,14 +317,3 @@ def test_compare_says_how_many_runs_it_reused(tmp_path, monkeypatch, capsys):
     assert [reused(), reused()] == [[], [2]]
     write("0.7")
     assert reused() == [1]
-
-
-@pytest.mark.processes
-def test_importing_the_simulations_installs_no_audit_hook():
-    program = """
-import sys, flwr.serverapp, flwr.clientapp, torch
-sys.addaudithook = sys.exit
-from flwr_robustcomp.simulations import InProcessGrid
-import flwr_robustcomp.simulations.comparison.compare
-"""
-    subprocess.run([sys.executable, "-c", program], check=True)
