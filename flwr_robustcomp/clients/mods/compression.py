@@ -34,7 +34,6 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire import offer
 from flwr_robustcomp.wire.flower import with_content
 from flwr_robustcomp.wire.flower.containers import config_of, content_of, records_in
-from flwr_robustcomp.wire.flower.size_mod import count_packed_arrays
 from flwr_robustcomp.wire.npy import ArrayBuffer, LazyTensors, record_of
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.wire.protocol.old_api_records import SECAGG_CONFIG, SECAGG_REFUSED
@@ -51,8 +50,6 @@ _OUR_KEYS = {RARELY_SAMPLED, offer.BITS, offer.FOLDS, offer.READS, wire.release.
 
 _OFFERED: OneSlot[Packing] = OneSlot()
 """The packing that the last request has asked for. All nodes of a round get the same offer."""
-
-count_packed_arrays()  # on import, because Flower's mod sees the first message before ours does
 
 
 class CompressionMod(TrainingMod):
