@@ -40,8 +40,9 @@ EXTRAS = "data,simulation,test"
 ABOUT_FLOWER = ("tests/wire/flower", "tests/strategies/flower", "tests/strategies/hosting", "tests/strategies/old_api")
 """The tests of Flower's internals and of its own strategies. CI runs their slow ones on the oldest Flower too."""
 
-_ARITHMETIC = "replies_of_a_deep_model or holds_no_dense_model"
-"""Those of them that only repeat our own arithmetic, which takes long without kernels."""
+_HONEST_APPS = "tests/integration/test_honest_apps.py"
+_SLOW_CHOICE = "not (replies_of_a_deep_model or holds_no_dense_model or (honest_apps and not overriding))"
+"""Leaves out the slow tests that only repeat our own arithmetic, which takes long without kernels."""
 
 TOUCHES = (
     *ABOUT_FLOWER,
@@ -162,7 +163,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.touches:
         os.environ.setdefault("ROBUSTCOMP_KERNELS", "numpy")  # as a user without a compiler has it
         failed = _pytest(python, "-m", "not slow", *TOUCHES)
-        failed |= _pytest(python, "-m", "slow and not processes", "-k", f"not ({_ARITHMETIC})", *ABOUT_FLOWER)
+        failed |= _pytest(python, "-m", "slow and not processes", "-k", _SLOW_CHOICE, *ABOUT_FLOWER, _HONEST_APPS)
     else:
         failed = _pytest(python, *_SPREAD, "-m", "not processes and not deployment", "tests")
     quickstart = _pytest(python, "-m", "processes", "-k", "quickstart-robust", "tests/integration/test_quickstart.py")

@@ -49,6 +49,7 @@ from flwr_robustcomp.wire.flower.callers import flowers_loop  # noqa: E402
 from tests.support.command_line import Main, caller  # noqa: E402
 from tests.support.effort import effort  # noqa: E402
 
+pytest.register_assert_rewrite("tests.integration.honest_apps")
 torch.set_num_threads(1)
 for device in (torch.cuda, torch.xpu):
     if not device.is_available():

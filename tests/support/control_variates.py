@@ -20,19 +20,29 @@ class Summing(FedAvg):
         return record(mean | {name: self.model[name] + mean[name] for name in ("c", "small")}), metrics
 
 
-def change(node, round_, shape=SHAPE):
+def change(node, round_, shape):
     """A large first change, and small ones after it."""
     return noise(3, shape=shape) * (round_ == 1) + 0.01 * noise(4, node, round_, shape=shape)
 
 
-def summed(attack=None, shape=SHAPE, **table):
-    def fit(model, node, round_):
-        reply = {"w": 0.9 * model["w"] + 0.1 * noise(node, shape=shape), "c": change(node, round_, shape)}
-        reply |= {"c": attack(model["c"], reply["c"])} if attack and node == 0 and round_ > 1 else {}
-        return reply | {"small": change(node, round_, (7,))}
+def first_model(shape):
+    return {"w": noise(9, shape=shape), "c": np.zeros(shape, np.float32), "small": np.zeros(7, np.float32)}
 
-    federation = Federation(fit, **table)
+
+def fit(model, node, round_):
+    shape = model["w"].shape
+    trained = 0.9 * model["w"] + 0.1 * noise(node, shape=shape)
+    return {"w": trained, "c": change(node, round_, shape), "small": change(node, round_, (7,))}
+
+
+def summed(attack=None, shape=SHAPE, **table):
+    def attacked(model, node, round_):
+        reply = fit(model, node, round_)
+        if attack and node == 0 and round_ > 1:
+            reply["c"] = attack(model["c"], reply["c"])
+        return reply
+
+    federation = Federation(attacked, **table)
     strategy = Summing(fraction_evaluate=0.0)
     strategy = strategy if federation.plain else configured_strategy(strategy, federation.config)
-    start = {"w": noise(9, shape=shape), "c": np.zeros(shape, np.float32), "small": np.zeros(7, np.float32)}
-    return federation.run(start, 8, strategy=strategy)
+    return federation.run(first_model(shape), 8, strategy=strategy)

@@ -1,13 +1,11 @@
-"""With nothing to compress or trim, an override gives the models, calls and own exceptions of plain Flower."""
-
-from unittest import mock
+"""An override's own exception ends the run as under plain Flower, and a client's fault does not."""
 
 import numpy as np
 import pytest
 import torch
 from flwr.app import Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, FedYogi
+from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.simulations import InProcessGrid
@@ -15,7 +13,6 @@ from tests.support.rooted import record, values
 
 NODES = 6
 START = np.random.default_rng(0).normal(size=(10, 8))
-BASES = {FedAvg: {}, FedAvgM: {"server_momentum": 0.7}, FedAdam: {"tau": 0.1}, FedYogi: {"tau": 0.1}}
 
 
 class Enough(Exception):
@@ -30,21 +27,6 @@ def passes_on(self, number, replies, inherited):
     return inherited(number, replies)
 
 
-def keeps_the_model(self, number, replies, inherited):
-    arrays, metrics = inherited(number, replies)
-    return arrays if number == 1 else None, metrics
-
-
-def goes_halfway_to_the_best(self, number, replies, inherited):
-    best = min(replies, key=lambda reply: reply.content["metrics"]["loss"])
-    return record({"w": 0.5 * self.sent + 0.5 * weights(best.content["arrays"])}), None
-
-
-def looks_ahead(self, number, replies, inherited):
-    arrays, metrics = inherited(number, replies)
-    return record({"w": 1.5 * weights(arrays) - 0.5 * self.sent}), metrics
-
-
 def steps_in_place(self, number, replies, inherited):
     contents = [reply.content for reply in replies if reply.has_content()]
     step = np.mean([weights(content["arrays"]) - self.sent for content in contents], axis=0)
@@ -52,11 +34,6 @@ def steps_in_place(self, number, replies, inherited):
     self.nested["steps"][0].add_(1)
     self.arrays["w"] = record({"w": weights(self.arrays) + 1})["w"]
     return record({"w": self.sent}), MetricRecord({"loss": max(content["metrics"]["loss"] for content in contents)})
-
-
-def names_its_arguments(self, number, replies, inherited):
-    metrics = self.train_metrics_aggr_fn(records=[reply.content for reply in replies], weighting_metric_name="num-examples")
-    return inherited(number, replies)[0], metrics
 
 
 def raising(kind, when=lambda number, replies: number == 3):
@@ -68,10 +45,10 @@ def raising(kind, when=lambda number, replies: number == 3):
     return raises
 
 
-def run(train=passes_on, evaluate=passes_on, *, base=FedAvg, dtype="float32", trim=None, fault=lambda metrics: metrics):
+def run(train=passes_on, evaluate=passes_on, *, trim=None, fault=lambda metrics: metrics, **options):
     """Return the strategy, the models, and the metrics or the exception. ``fault`` changes node 0's metrics from round 2."""
 
-    class Own(base):
+    class Own(FedAvg):
         def configure_train(self, server_round, arrays, config, grid):
             self.sent = weights(arrays)
             return super().configure_train(server_round, arrays, config, grid)
@@ -95,18 +72,17 @@ def run(train=passes_on, evaluate=passes_on, *, base=FedAvg, dtype="float32", tr
             content["arrays"] = record({"w": (w + 0.01 * (goal - w)).astype(w.dtype)})
         return Message(content, reply_to=message)
 
-    own, models = Own(**BASES[base]), []
+    own, models = Own(**options), []
     vars(own).update(calls=[], nested={"steps": [torch.zeros(1)]}, arrays=record({"w": np.zeros(1)}))
     config = {} if trim is None else {"robustcomp.strategy.trim": trim, "robustcomp.policy.patience": 4}
     app = ClientApp(mods=[configured_mod] if config else [])
     app.train()(answer)
     app.evaluate()(answer)
     strategy = configured_strategy(own, config) if config else own
-    rounds = 7 if train is keeps_the_model else 4
     with InProcessGrid(app, NODES, run_config=config) as grid:
         try:
-            first = record({"w": START.astype(dtype)})
-            result = strategy.start(grid, first, rounds, evaluate_fn=lambda _, arrays: models.append(weights(arrays)))
+            first = record({"w": START.astype("float32")})
+            result = strategy.start(grid, first, 4, evaluate_fn=lambda _, arrays: models.append(weights(arrays)))
         except Enough as error:
             return own, np.array(models, float), repr(error)
     losses = {
@@ -115,38 +91,12 @@ def run(train=passes_on, evaluate=passes_on, *, base=FedAvg, dtype="float32", tr
     return own, np.array(models, float), losses
 
 
-def check_alike(*overrides, dtype="float32", **options):
-    theirs, expected, their_end = run(*overrides, dtype=dtype, **options)
-    ours, models, our_end = run(*overrides, dtype=dtype, trim=0, **options)
+@pytest.mark.parametrize("method", ["train", "evaluate"])
+def test_an_override_stops_as_under_plain_flower(method):
+    theirs, expected, their_end = run(**{method: raising(Enough)})
+    ours, models, our_end = run(**{method: raising(Enough)}, trim=0)
     assert (ours.calls, our_end) == (theirs.calls, their_end)
-    # Flower's own mean is inexact in half precision.
-    tolerance = 0.06 if dtype == "float16" else 1e-4
-    assert np.linalg.norm(models - expected) <= tolerance * np.linalg.norm(expected - expected[0])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("base", "dtype"),
-    [
-        (FedAvg, "float16"),
-        (FedAvg, "float32"),
-        (FedAvgM, "float16"),
-        (FedAvgM, "float64"),
-        (FedAdam, "float32"),
-        (FedYogi, "float64"),
-    ],
-)
-@pytest.mark.parametrize(
-    "override", [passes_on, keeps_the_model, goes_halfway_to_the_best, looks_ahead, steps_in_place, names_its_arguments]
-)
-def test_an_override_trains_alike(override, base, dtype):
-    check_alike(override, base=base, dtype=dtype)
-
-
-@pytest.mark.slow
-def test_an_override_stops_alike():
-    check_alike(raising(Enough))
-    check_alike(passes_on, raising(Enough))
+    assert np.linalg.norm(models - expected) <= 1e-4 * np.linalg.norm(expected - expected[0])
 
 
 def crash(metrics):
@@ -186,8 +136,7 @@ def test_a_crash_does_not_end_the_run_through_a_metrics_function_that_counts(met
             raise RuntimeError("a node is missing")
         return MetricRecord()
 
-    with mock.patch.dict(BASES, {FedAvg: {f"{method}_metrics_aggr_fn": counting}}):
-        assert len(run(trim=1, fault=crash)[1]) == 5
+    assert len(run(trim=1, fault=crash, **{f"{method}_metrics_aggr_fn": counting})[1]) == 5
 
 
 @pytest.mark.parametrize("method", ["train", "evaluate"])
