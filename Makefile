@@ -72,7 +72,7 @@ test-changed: $(READY) ## Run the quick tests for the files that differ from HEA
 		[ -z "$$tests" ] || $(BIN)/python $(PYTEST) $$tests || \
 		{ [ $$? = $(NO_TESTS) ] && $(MAKE) --no-print-directory test-slow TESTS="$$tests"; }
 
-check: test-site lint types test-ulps test-deployment ## Run what CI runs, except the tests on the oldest Flower and the newest Python
+check: test-site lint types test-deployment ## Run what CI runs, except the tests on the oldest Flower
 	@$(MAKE) --no-print-directory test SLOW=1
 
 pictures: $(READY) demo ## Photograph the demo's report and the live page for the manual (needs Chromium)
@@ -167,7 +167,7 @@ wheels: $(READY) ## Build the source archive and the wheel of this system into o
 	$(INSTALL) '.[release]'
 	@$(BIN)/python -m scripts.wheels --out $(OUT)/dist
 
-release-check: $(DOCS_READY) docs test-releases test-mixed test-wine test-arm ## Test every release and the emulated platforms, and say what this clone lacks for a release; then build and try its files, and cut its notes from CHANGELOG.md
+release-check: $(DOCS_READY) docs test-releases test-ulps test-newest theory test-mixed test-wine test-arm ## Test every release, other rounding, the theory and the other platforms, and say what this clone lacks for a release; then build and try its files, and cut its notes from CHANGELOG.md
 	$(INSTALL) '.[release]'
 	@$(BIN)/python -m scripts.release --out $(OUT)/dist
 

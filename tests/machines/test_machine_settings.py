@@ -6,7 +6,6 @@ import pytest
 
 from scripts import machines
 from scripts.machines import Setting, settings
-from tests.machines.ulps import VARIABLE
 
 WIDE = ["X86_V3", "X86_V4", "AVX512_ICL"]
 
@@ -36,11 +35,6 @@ def test_one_without_anything_to_turn_off_is_tried_as_it_is(capability: str, fea
 
 def test_what_numpy_is_told_to_do_without_it_has() -> None:
     assert all(name in machines._features() for one in machines._settings() for name in one.without)
-
-
-def test_the_mode_that_moves_last_bits_is_on_under_three_seeds_and_in_the_slice_of_ci() -> None:
-    assert {one.environment.get(VARIABLE) for one in machines._settings()} == {None, "1", "2", "3"}
-    assert f"@{VARIABLE}=" in (machines.ROOT / "Makefile").read_text(encoding="utf-8")
 
 
 def test_a_failure_anywhere_is_the_status(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
