@@ -71,11 +71,6 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
     **options
         As for `Settings.make_strategy`, such as ``trim``, ``strict``, ``root``, ``roster``, ``stages`` and ``on_round``.
 
-    Notes
-    -----
-    If your metrics function raises, or returns NaN because of a minority of the replies, it runs again without the replies that
-    differ from the majority. If it still raises, the medians of the metrics are used.
-
     Examples
     --------
     >>> from flwr.serverapp.strategy import FedAvg

@@ -17,8 +17,8 @@ from torch.nn import Module, Parameter
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from flwr_robustcomp.strategies.flower.builtin import is_of_the_app
 from flwr_robustcomp.strategies.flower.hooks import is_hook
-from flwr_robustcomp.strategies.flower.variables import is_of_the_app
 
 __all__ = [
     "MAPPINGS",

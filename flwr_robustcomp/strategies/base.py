@@ -25,7 +25,6 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.flower.builtin import check_nodes
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
-from flwr_robustcomp.strategies.flower.guards import aggregate_metrics
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import tensors_in
 from flwr_robustcomp.strategies.nodes.renumbering import renumbered
@@ -278,11 +277,9 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             metrics = medians([update.metrics for update in validated.accepted], self.weighted_by_key)
         else:
             contents = contents_as_sent([*validated.accepted, *validated.abstentions], self.receiver.expected)
-            bound = self._server.metric_bound
-            metrics = aggregate_metrics(
-                self.train_metrics_aggr_fn, contents, self.weighted_by_key, "train_metrics_aggr_fn", bound
-            )
-            bound.log("aggregate_train")
+            guard = self._server.guard
+            metrics = guard.metrics("train_metrics_aggr_fn", self.train_metrics_aggr_fn, contents, self.weighted_by_key)
+            guard.bound.log("aggregate_train")
         metrics.update(round_metrics)
         return metrics
 
@@ -400,9 +397,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         if self.evaluate_metrics_aggr_fn is median_metrics:
             return medians([reply.metrics for reply in accepted], self.weighted_by_key)
         contents = [reply.message.content for reply in accepted]
-        bound = self._server.metric_bound
-        return aggregate_metrics(
-            self.evaluate_metrics_aggr_fn, contents, self.weighted_by_key, "evaluate_metrics_aggr_fn", bound
+        return self._server.guard.metrics(
+            "evaluate_metrics_aggr_fn", self.evaluate_metrics_aggr_fn, contents, self.weighted_by_key
         )
 
     # -- checkpoints -------------------------------------------------------------------------------------------------------

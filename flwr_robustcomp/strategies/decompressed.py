@@ -72,9 +72,7 @@ class Decompressed(RunsWrappedLoop, PackedStrategy):
     -----
     An array is decoded when it is read, so memory use depends on the inner strategy. That strategy weights clients as usual, by
     their reported example counts, which are made equal under a privacy wrapper. Metrics are aggregated by `medians`, unless it
-    has a custom metrics function or overrides ``aggregate_evaluate``. Additional records in a reply reach it unchanged. If the
-    inner strategy raises, the replies whose records differ from the majority's are rejected, and it is called again
-    (`DenseAggregation`).
+    has a custom metrics function or overrides ``aggregate_evaluate``. Additional records in a reply reach it unchanged.
 
     Unknown attributes are delegated to the inner strategy. If it overrides `start`, that runs with this class's round methods.
 

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import itertools
 import math
+import site
+import sys
+import sysconfig
 from collections.abc import Callable, Mapping, Sequence
+from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
@@ -50,6 +54,8 @@ __all__ = [
     "flower_class",
     "has_rule",
     "is_finite_state",
+    "is_local",
+    "is_of_the_app",
     "is_optimiser",
     "is_overridden",
     "is_user_code",
@@ -241,3 +247,18 @@ def is_overridden(strategy: object, *methods: str) -> bool:
     patched = [name for name in methods if name in vars(strategy)]
     theirs = any(not str(getattr(vars(strategy)[name], "__module__", "")).startswith("flwr_robustcomp.") for name in patched)
     return theirs or any(name in vars(cls) for cls in classes for name in methods)
+
+
+_LIBRARIES = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+
+
+def is_local(module: ModuleType) -> bool:
+    """Whether a module is a file of the user's, and not an installed one."""
+    file = vars(module).get("__file__")
+    return module.__name__ == "__main__" or (isinstance(file, str) and not file.startswith(_LIBRARIES))
+
+
+def is_of_the_app(definition: type | FunctionType) -> bool:
+    """Whether a class or a function is the app's, and not that of an installed library."""
+    module = sys.modules.get(definition.__module__)
+    return is_user_code(definition) and (module is None or is_local(module))

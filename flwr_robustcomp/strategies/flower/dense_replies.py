@@ -22,6 +22,7 @@ from flwr_robustcomp.wire.flower import UNKNOWN_ERROR, Metadata, error_reply, pr
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = [
+    "attachments_of",
     "contents_as_sent",
     "error_replies",
     "for_numpy",
@@ -65,6 +66,15 @@ def contents_as_sent(updates: Sequence[Update], expected: RoundRequest, *, bare:
         content = reply_content(update.message.content, update.key, arrays, alone=False)
         contents.append(RecordDict({name: record for name, record in content.items() if not name.startswith(RESERVED)}))
     return contents
+
+
+def attachments_of(update: Update, weight_key: str) -> RecordDict:
+    """Return what the app's strategy finds in a reply besides the model and the example count, which the server has checked."""
+    content = reply_content(update.message.content, update.key, ArrayRecord(), alone=False)
+    content["the model"] = content.pop(update.key)  # which may hold further arrays
+    for record in content.metric_records.values():
+        record.pop(weight_key, None)
+    return RecordDict({name: record for name, record in content.items() if not name.startswith(RESERVED)})
 
 
 class _PackedArray(Array):

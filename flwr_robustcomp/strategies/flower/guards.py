@@ -1,130 +1,149 @@
-"""Guards for passing inconsistent client replies to the app's aggregation code."""
+"""`Guard`, which stands between inconsistent replies and the app's aggregation code."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
 
 from flwr.app import Array, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_robustcomp._internal.signatures import signature_of
-from flwr_robustcomp.errors import in_words, printable
-from flwr_robustcomp.strategies.flower.stopping import ends_run, is_own_error
-from flwr_robustcomp.strategies.replies.checks import Metrics, common_to_most, shown
+from flwr_robustcomp.errors import in_words, printable, where
+from flwr_robustcomp.strategies.flower.stopping import OWN_ERROR, ends_run
+from flwr_robustcomp.strategies.replies.checks import RESERVED, Metrics, common_to_most, shown
 from flwr_robustcomp.strategies.replies.metrics import MetricBound, all_finite, filled_contents, finite_metrics, median_metrics
-from flwr_robustcomp.wire.flower import LOG, private_copy, warn_once, with_content
+from flwr_robustcomp.wire.flower import LOG, private_copy, with_content
 from flwr_robustcomp.wire.flower.containers import records_in
+from flwr_robustcomp.wire.flower.means import CHECK
 from flwr_robustcomp.wire.npy import record_of
 
-__all__ = [
-    "CHECK",
-    "FLOWERS_MEAN",
-    "aggregate_metrics",
-    "bounded",
-    "check_leniently",
-    "conform",
-    "has_check",
-    "mean_metrics",
-    "odd_ones",
-]
-
-CHECK = "_check_and_log_replies"
-"""The name of the method by which Flower's strategies split and validate their replies."""
+__all__ = ["FLOWERS_MEAN", "Guard", "check_leniently", "conform", "incomplete", "odd_ones"]
 
 FLOWERS_MEAN = FedAvg().train_metrics_aggr_fn
 """Flower's default metrics aggregation function: a mean weighted by reported example counts."""
 
+T = TypeVar("T")
+
 _Function = Callable[[list[RecordDict], str], MetricRecord]
 
 
-def aggregate_metrics(
-    function: _Function, contents: Sequence[RecordDict], weight_key: str, name: str, bound: MetricBound
-) -> MetricRecord:
-    """Call the user's metrics function on the accepted replies, so that no client can end the run or pass the ``bound``.
+@dataclass
+class Guard:
+    """Keeps faulty nodes from ending a run through the app's aggregation code, which runs once a round.
 
-    If the function raises, it is retried without the replies whose structure differs from the majority's, and then replaced by
-    medians. If a minority makes its result non-finite, it is retried without that minority. The log calls it ``name``.
-    An exception that `ends_run` or `is_own_error` is raised, unless leaving out those replies avoids it.
+    `incomplete` replies are left out before the call. If the code raises all the same, the run ends as in Flower, unless a node
+    may be to blame: its reply is missing, or is a *suspect*, which differs from the others in any way. That costs the round's
+    result, and from then on the same code gets no suspects. Honest replies differ too, so they are not left out before that.
+
+    The methods take the ``name`` of the app's method or function. ``bound`` is that of the current aggregation.
     """
-    if function is FLOWERS_MEAN:
-        return mean_metrics([finite_metrics(content) for content in contents], weight_key, name, bound)
-    return _with_retries(function, contents, weight_key, name, bound)
 
+    bound: MetricBound = field(default_factory=MetricBound)
+    _failed_on_suspects: set[str] = field(default_factory=set)
 
-def mean_metrics(metrics: Sequence[Metrics], weight_key: str, name: str, bound: MetricBound) -> MetricRecord:
-    """Apply `FLOWERS_MEAN` to some clients' finite metrics. Missing ones are filled in, since it would count them as zero."""
-    counts = [count if isinstance(count := client.get(weight_key), int | float) else 0 for client in metrics]
-    contents = filled_contents(metrics, [max(count, 0) for count in counts], weight_key)
-    return _with_retries(FLOWERS_MEAN, contents, weight_key, name, bound)
+    def is_wary(self, name: str) -> bool:
+        """Whether this code has failed on suspects."""
+        return name in self._failed_on_suspects
 
+    def suspects_to_leave_out(self, name: str, contents: Sequence[RecordDict]) -> dict[int, str]:
+        """Return how each suspect differs, by index, if the code has failed on some before and they are a minority."""
+        if not self.is_wary(name):
+            return {}
+        suspects = self._suspects(contents)
+        return suspects if 2 * len(suspects) < len(contents) else {}
 
-def _with_retries(
-    function: _Function, contents: Sequence[RecordDict], weight_key: str, name: str, bound: MetricBound
-) -> MetricRecord:
-    if not contents:
-        return MetricRecord()
+    def blame_nodes(self, name: str, contents: Sequence[RecordDict]) -> bool:
+        """Note that the code has failed on these contents, and return whether any is a suspect."""
+        if not self._suspects(contents):
+            return False
+        self._failed_on_suspects.add(name)
+        return True
 
-    def call(replies: Sequence[RecordDict]) -> MetricRecord:  # on copies: it may pop what it reads
-        copies = list(replies if function in (FLOWERS_MEAN, median_metrics) else map(private_copy, replies))
-        result = MetricRecord(dict(function(copies, weight_key) or {}))
-        return result if function is median_metrics else bounded(result, replies, weight_key, bound)
+    def _suspects(self, contents: Sequence[RecordDict]) -> dict[int, str]:
+        from flwr_robustcomp.strategies.hosting.attachments import unusual_values  # noqa: PLC0415 - only after a failure
 
-    result: MetricRecord | None = None
-    failure: Exception | None = None
-    try:
-        result = call(contents)
-    except Exception as error:  # the user's function, on what clients chose to send
-        failure = error
-        problem = f"raised {in_words(error)}"
-        odd = odd_ones(contents)
-        usual = [content for index, content in enumerate(contents) if index not in odd]
-        if not _is_majority(usual, contents) and ends_run(error, [function]):
-            raise
-    else:
-        if all_finite(result):
-            return result
-        problem = "returned NaN or infinity"
-        usual = [content for content in contents if all(map(all_finite, content.metric_records.values()))]
-    retries = {}
-    if _is_majority(usual, contents):
-        retries[f"without the {len(contents) - len(usual)} replies that differ from most"] = usual
-    if result is None and not any("metrics" in content for content in contents):  # a function may rely on this name
-        renamed = [RecordDict({"metrics": record}) for content in contents for record in content.metric_records.values()]
-        retries["with each MetricRecord named 'metrics'"] = renamed
-    for remedy, replies in retries.items():
+        most = min(max(self.bound.attackers, 1), max(0, len(contents) - 1) // 2)
+        return unusual_values(contents, most, self.bound.asked) | odd_ones(contents)
+
+    def raise_if_own(
+        self, name: str, error: Exception, owners: Iterable[object], contents: Sequence[RecordDict], *, all_came: bool
+    ) -> None:
+        """Raise an exception of the app's code, which ``owners`` hold, unless a node may be to blame; else log its place."""
+        if ends_run(error, owners):
+            raise error
+        if not self.blame_nodes(name, contents) and all_came:
+            error.add_note(OWN_ERROR)
+            raise error
+        LOG.warning("%s raised %s in a round with a missing or unusual reply:\n%s", name, in_words(error), where(error))
+
+    def call(
+        self,
+        name: str,
+        aggregate: Callable[[list[T]], MetricRecord],
+        replies: Sequence[T],
+        contents: Sequence[RecordDict],
+        owners: Iterable[object],
+    ) -> MetricRecord | None:
+        """Return what ``aggregate`` makes of the replies with these ``contents``; None if a node has made it fail."""
+        lacking = incomplete(contents, self.bound.attackers)
+        odd = self.suspects_to_leave_out(name, contents) | lacking
+        if odd:
+            LOG.warning("%s gets %d of %d replies, because one %s", name, len(replies) - len(odd), len(replies), odd[min(odd)])
+        usual = [index for index in range(len(replies)) if index not in odd]
+        usual_contents = [contents[index] for index in usual]
         try:
-            result = call(replies)
-        except Exception as error:  # as above
-            if ends_run(error, [function]):
-                raise
+            result = aggregate([replies[index] for index in usual])
+        except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
+            all_came = not lacking and len(self.bound.sent) >= self.bound.asked
+            self.raise_if_own(name, error, owners, usual_contents, all_came=all_came)
         else:
-            LOG.warning("%s %s: called again %s", name, problem, remedy)
-            break
-    if result is not None:
-        return result
-    places = max(len(contents), bound.asked)  # a node that failed may be the cause, so the replay fills its place too
-    if failure and is_own_error(failure, lambda content: call([content] * places), contents, bound.attackers):
-        raise failure
-    LOG.warning("%s %s: the medians stand in for it in this round", name, problem)
-    return median_metrics(contents, weight_key)
+            if all_finite(result) or not _has_lone_non_finite(usual_contents):
+                return result
+            self._failed_on_suspects.add(name)
+        LOG.warning("The medians stand in for %s in this round", name)
+        return None
+
+    def metrics(self, name: str, function: _Function, contents: Sequence[RecordDict], weight_key: str) -> MetricRecord:
+        """Return the result of a metrics function within the `bound`, or the medians if a node has made it fail."""
+        if not contents:
+            return MetricRecord()
+        if function is median_metrics:
+            return median_metrics(contents, weight_key)
+        if function is FLOWERS_MEAN:
+            return self.mean([finite_metrics(content) for content in contents], weight_key)
+
+        def aggregate(usual: list[RecordDict]) -> MetricRecord:
+            copies = [private_copy(content) for content in usual]  # it may pop what it reads
+            return self.bounded(MetricRecord(dict(function(copies, weight_key) or {})), usual, weight_key)
+
+        result = self.call(name, aggregate, contents, contents, [function])
+        return median_metrics(contents, weight_key) if result is None else result
+
+    def mean(self, metrics: Sequence[Metrics], weight_key: str) -> MetricRecord:
+        """Apply `FLOWERS_MEAN` to some clients' finite metrics. Missing ones are filled in, or they would count as zero."""
+        counts = [count if isinstance(count := client.get(weight_key), int | float) else 0 for client in metrics]
+        contents = filled_contents(metrics, [max(count, 0) for count in counts], weight_key)
+        if not any(count > 0 for count in counts):
+            return median_metrics(contents, weight_key)
+        return self.bounded(FLOWERS_MEAN(contents, weight_key), contents, weight_key)
+
+    def bounded(self, result: MetricRecord, contents: Sequence[RecordDict], weight_key: str) -> MetricRecord:
+        """Return what aggregation code has made of the ``contents``, with the means of their metrics within the `bound`."""
+        metrics = [_flags(content) | finite_metrics(content) for content in contents]
+        return MetricRecord({**result, **self.bound.corrections(result, metrics, weight_key)})
 
 
-def bounded(result: MetricRecord, contents: Sequence[RecordDict], weight_key: str, bound: MetricBound) -> MetricRecord:
-    """Return what aggregation code has made of the ``contents``, with the means of their metrics within the ``bound``."""
-    metrics = [_flags(content) | finite_metrics(content) for content in contents]
-    return MetricRecord({**result, **bound.corrections(result, metrics, weight_key)})
+def _has_lone_non_finite(contents: Sequence[RecordDict]) -> bool:
+    """Whether some of the contents, but fewer than half, have NaN or infinity among their metrics."""
+    count = sum(not all(map(all_finite, content.metric_records.values())) for content in contents)
+    return 0 < count < len(contents) / 2
 
 
 def _flags(content: RecordDict) -> Metrics:
     """Return a reply's booleans as numbers. The old API allows them as metrics, and a mean counts them."""
     entries = (entry for record in records_in(content, ConfigRecord).values() for entry in record.items())
     return {name: float(value) for name, value in entries if isinstance(value, bool)}
-
-
-def _is_majority(some: Sequence[RecordDict], contents: Sequence[RecordDict]) -> bool:
-    """Whether ``some`` are most of the contents, but not all."""
-    return len(contents) / 2 < len(some) < len(contents)
 
 
 def conform(replies: Sequence[Message], weight_key: str) -> bool:
@@ -134,15 +153,6 @@ def conform(replies: Sequence[Message], weight_key: str) -> bool:
     counts = [[record.get(weight_key) for record in content.metric_records.values()] for content in contents]
     counted = all(len(count) == 1 and isinstance(count[0], int | float) for count in counts)
     return len(names) <= 1 and counted and all(len(content.array_records) <= 1 for content in contents)
-
-
-def has_check() -> bool:
-    """Whether this Flower has the private method `CHECK` in the form that is replaced here; warns once if not."""
-    method = getattr(FedAvg, CHECK, None)
-    if callable(method) and list(signature_of(method).parameters) == ["self", "replies", "is_train", "validate"]:
-        return True
-    warn_once(f"FedAvg.{CHECK}", "replies whose records differ from the others' may be rejected, or cost a round")
-    return False
 
 
 def check_leniently(strategy: FedAvg, replies: Iterable[Message], is_train: bool, validate: bool = True) -> Any:
@@ -167,6 +177,31 @@ def _without_further_arrays(replies: Sequence[Message], key: str) -> list[Messag
     return stripped
 
 
+def incomplete(contents: Sequence[RecordDict], attackers: int) -> dict[int, str]:
+    """Find the contents that lack an entry that most have, or have it in another form; return one such entry by index.
+
+    If more contents than there are ``attackers`` lack entries of one record, an honest node does. That record's entries then
+    vary by design, as with a prototype for each class, and it is not judged.
+
+    Examples
+    --------
+    >>> from flwr.app import MetricRecord, RecordDict
+    >>> contents = [RecordDict({"metrics": MetricRecord(sent)}) for sent in [{"loss": 1.0}, {"loss": 2.0}, {}]]
+    >>> incomplete(contents, 1), incomplete(contents, 0)
+    ({2: "lacks 'loss' of 'metrics', a number"}, {})
+    """
+    if not attackers:
+        return {}
+    lacking: dict[int, str] = {}
+    for key in sorted(common_to_most([content.keys() for content in contents])):
+        forms = [_form_of(key, content[key]) if key in content else set() for content in contents]
+        usual = common_to_most(forms)
+        of_record = {index: f"lacks {min(usual - form)}" for index, form in enumerate(forms) if usual - form}
+        if len(of_record) <= attackers:
+            lacking |= of_record
+    return lacking if 2 * len(lacking) < len(contents) else {}
+
+
 def odd_ones(contents: Sequence[RecordDict]) -> dict[int, str]:
     """Find the contents whose structure differs from the majority's; return one difference for each, by index.
 
@@ -179,7 +214,7 @@ def odd_ones(contents: Sequence[RecordDict]) -> dict[int, str]:
     >>> odd_ones([RecordDict({"metrics": MetricRecord(sent)}) for sent in metrics])
     {2: "lacks 'loss' of 'metrics', a number"}
     """
-    forms = [_form(content) for content in contents]
+    forms = [{part for key, record in content.items() for part in _form_of(key, record)} for content in contents]
     usual = common_to_most(forms)
     odd = {}
     for i, form in enumerate(forms):
@@ -190,12 +225,13 @@ def odd_ones(contents: Sequence[RecordDict]) -> dict[int, str]:
     return odd
 
 
-def _form(content: RecordDict) -> set[str]:
-    form = set()
-    for key, record in content.items():
-        form.add(f"a {type(record).__name__} {printable(key, 64)!r}")
-        form |= {f"{printable(name, 64)!r} of {printable(key, 64)!r}, {_kind(value)}" for name, value in record.items()}
-    return form
+def _form_of(key: str, record: Mapping[str, Any]) -> set[str]:
+    """Describe a record and each of its entries. The plugin's own are not the app's concern."""
+    if key.startswith(RESERVED):
+        return set()
+    label = repr(printable(key, 64))
+    entries = {f"{printable(name, 64)!r} of {label}, {_kind(record[name])}" for name in record if not name.startswith(RESERVED)}
+    return {f"a {type(record).__name__} {label}", *entries}
 
 
 def _kind(value: Any) -> str:

@@ -1,53 +1,23 @@
-"""The exceptions by which an app's aggregation code ends its run: those that it raises on purpose, and its own errors.
-
-However sound the replies look, one value of one node may be the cause of an exception. Only a replay can rule that out.
-"""
+"""The exceptions by which an app's aggregation code ends its run, even in a round with a faulty node."""
 
 from __future__ import annotations
 
 import functools
 import inspect
 import sys
-import traceback
-from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
+from collections.abc import Iterable
 
 from flwr.serverapp import exception as flower_exceptions
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.flower.builtin import is_user_code
+from flwr_robustcomp.strategies.flower.builtin import is_local, is_user_code
 
-__all__ = ["ends_run", "is_own_error"]
+__all__ = ["OWN_ERROR", "ends_run"]
 
-T = TypeVar("T")
-
-_OWN_ERROR = "No faulty node has caused this error: the code also raises it on the replies of other nodes."
+OWN_ERROR = "All nodes had replied, and no reply was unlike the others."
+"""The note on an exception of the app for which no node is to blame."""
 
 _ALWAYS = (ConfigurationError, getattr(flower_exceptions, "PrivacyBudgetExhausted", ConfigurationError))  # not in older Flowers
-
-
-def is_own_error(error: Exception, replay: Callable[[T], object], replies: Sequence[T], attackers: int) -> bool:
-    """Whether the app's code fails as it did with ``error``, even if all nodes send what an honest one has sent.
-
-    ``replay`` runs that code with one of the ``replies`` in every node's place. That is tried for more of them than there are
-    ``attackers``, so one is honest. If each raises the same class at the same place, the exception `ends_run` from now on.
-    """
-    for reply in replies[: max(attackers, 1) + 1]:
-        try:
-            replay(reply)
-        except Exception as again:  # noqa: BLE001 - the app's code
-            if _origin(again) == _origin(error):
-                continue
-        return False
-    if replies:
-        error.add_note(_OWN_ERROR)
-    return bool(replies)
-
-
-def _origin(error: Exception) -> tuple[type, list[tuple[str, int]]]:
-    """Return an exception's class, and its traceback outside this package."""
-    steps = [(str(frame.f_globals.get("__name__")), line) for frame, line in traceback.walk_tb(error.__traceback__)]
-    return type(error), [(module, line) for module, line in steps if not module.startswith("flwr_robustcomp.")]
 
 
 def ends_run(error: Exception, owners: Iterable[object]) -> bool:
@@ -55,9 +25,9 @@ def ends_run(error: Exception, owners: Iterable[object]) -> bool:
 
     Its class must be the app's own, and so must all its bases below `Exception`: a kind of ValueError, or any class of a
     library, may be a complaint about a reply. `ConfigurationError` and Flower's ``PrivacyBudgetExhausted`` count too,
-    and so does one for which `is_own_error` has held.
+    and so does one with the note `OWN_ERROR`.
     """
-    if isinstance(error, _ALWAYS) or _OWN_ERROR in getattr(error, "__notes__", ()):
+    if isinstance(error, _ALWAYS) or OWN_ERROR in getattr(error, "__notes__", ()):
         return True
     classes = [cls for cls in type(error).__mro__ if issubclass(cls, Exception) and cls is not Exception]
     packages = {_package_of(code) for owner in owners for code in _code_of(owner)}
@@ -84,8 +54,6 @@ def _package_of(code: object) -> str:
 
 def _is_of_app(cls: type, packages: set[str]) -> bool:
     """Whether a class comes from one of the app's ``packages``, which may be installed, or from a file outside any library."""
-    from flwr_robustcomp.strategies.flower.variables import is_local  # noqa: PLC0415 - only after an exception
-
     package = _package_of(cls)
     if not is_user_code(cls) or package in sys.stdlib_module_names:
         return False

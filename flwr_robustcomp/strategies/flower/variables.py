@@ -5,9 +5,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-import site
-import sys
-import sysconfig
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
@@ -22,10 +19,10 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from flwr_robustcomp.randomness import rewinder
-from flwr_robustcomp.strategies.flower.builtin import is_user_code
+from flwr_robustcomp.strategies.flower.builtin import is_local, is_of_the_app
 from flwr_robustcomp.wire.flower import OldApiStrategy
 
-__all__ = ["Traced", "Variables", "is_local", "is_of_the_app"]
+__all__ = ["Traced", "Variables"]
 
 
 class Traced:
@@ -147,18 +144,3 @@ def _reset_class(cls: type, before: dict[str, object]) -> None:
     for name, value in before.items():
         if vars(cls).get(name) is not value:
             setattr(cls, name, value)
-
-
-_LIBRARIES = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
-
-
-def is_local(module: ModuleType) -> bool:
-    """Whether a module is a file of the user's, and not an installed one."""
-    file = vars(module).get("__file__")
-    return module.__name__ == "__main__" or (isinstance(file, str) and not file.startswith(_LIBRARIES))
-
-
-def is_of_the_app(definition: type | FunctionType) -> bool:
-    """Whether a class or a function is the app's, and not that of an installed library."""
-    module = sys.modules.get(definition.__module__)
-    return is_user_code(definition) and (module is None or is_local(module))

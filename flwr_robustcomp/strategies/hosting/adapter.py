@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.construction import replaced
-from flwr_robustcomp.errors import in_words, printable, where
+from flwr_robustcomp.errors import in_words, printable
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
 from flwr_robustcomp.strategies.core.post_processing import NextModel
@@ -28,29 +28,21 @@ from flwr_robustcomp.strategies.flower.builtin import (
     layers_of,
     sampling_of,
 )
-from flwr_robustcomp.strategies.flower.guards import (
-    CHECK,
-    FLOWERS_MEAN,
-    aggregate_metrics,
-    bounded,
-    check_leniently,
-    conform,
-    has_check,
-    mean_metrics,
-    odd_ones,
-)
+from flwr_robustcomp.strategies.flower.dense_replies import attachments_of
+from flwr_robustcomp.strategies.flower.guards import FLOWERS_MEAN, Guard, check_leniently, conform, incomplete
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_names_of
 from flwr_robustcomp.strategies.flower.private import is_private, leave_out
 from flwr_robustcomp.strategies.flower.reply_advice import refuse_updates, warn_of_updates
-from flwr_robustcomp.strategies.flower.stopping import ends_run, is_own_error
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.widening import in_common_dtypes, narrowed, widened
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
+from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
-from flwr_robustcomp.strategies.replies.metrics import MetricBound, median_metrics, medians
+from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import Reason, listed
 from flwr_robustcomp.wire.flower import LOG, means, private_copy, with_content
+from flwr_robustcomp.wire.flower.means import CHECK, has_check
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
@@ -60,8 +52,6 @@ __all__ = ["NO_RESULT", "Aggregate", "Combined", "StrategyAdapter", "attributes_
 Aggregate = tuple[ArrayRecord | None, Any]
 """The return value of a strategy's ``aggregate_train``: arrays and metrics."""
 
-T = TypeVar("T")
-
 NO_RESULT = "the inner strategy gave no result"
 
 
@@ -70,7 +60,7 @@ class Combined:
     """The result of aggregation: the next model, or the reason why the round is skipped.
 
     ``quorum`` is false if the skipped round counts towards the limit of consecutive failures that aborts the run. ``counted``
-    is false if the round's report should list no update as kept. ``failed`` is set if the app's strategy has ``raised`` an
+    is false if the round's report should list no update as kept. ``failed`` is set if the app's strategy has raised an
     exception, or computed values that are not finite.
     """
 
@@ -80,7 +70,6 @@ class Combined:
     quorum: bool = True
     counted: bool = True
     failed: bool = False
-    raised: Exception | None = None
 
 
 class StrategyAdapter:
@@ -88,7 +77,7 @@ class StrategyAdapter:
 
     The strategy's class decides how a round is aggregated. Flower's own means and optimisers get the defence's mean, computed
     on the compressed updates. Any other ``aggregate_train`` is called with dense replies (`DenseAggregation`). It
-    runs on the app's object, once a round, and again only after it has failed. If it passes all replies on to Flower's mean,
+    runs on the app's object, once a round, behind the `Guard`. If it passes all replies on to Flower's mean,
     that is computed on the compressed updates too.
 
     Attributes
@@ -111,13 +100,13 @@ class StrategyAdapter:
     has_named_arrays: ClassVar[bool] = True
     assumes_weights = False
     decodes_replies = False
-    metric_bound = MetricBound()  # the `Server` sets that of each aggregation
 
     def __init__(self, strategy: Any, ledger: Ledger, *, wrapper: str | None = None, differences: bool = False) -> None:
         self.wrapper = wrapper
         self.differences = differences
         self.replaced = False
         self._further: tuple[Sequence[Any], Mapping[str, Any]] = ((), {})
+        self.guard = Guard()
         self._ledger = ledger
         self._nodes = 0
         self._warned: set[str] = set()
@@ -251,70 +240,43 @@ class StrategyAdapter:
             validated.reject(Reason.RECORDS, {validated.accepted[index].node_id: why for index, why in faulty.items()})
             reject_spoilt(validated, expected, trim)
             self.warn_once("further records", changed)
+        is_at_risk = self.has_own_code or self.guard.is_wary(self.method)
+        if is_at_risk and not self.private:  # under privacy, all replies get one form
+            self._reject_odd(validated, expected, trim, roster)
 
-    def attempt(self, combine: Callable[[], Combined], *, may_retry: bool = False) -> Combined:
-        """Aggregate once, and restore the strategy's attributes if that fails.
+    def _reject_odd(self, validated: ValidatedReplies, expected: RoundRequest, trim: int, roster: Roster) -> None:
+        """Reject the replies that the strategy's code may fail on (`Guard`), in place. Each group may have its own form."""
+        for replies in (validated.accepted, validated.without_model):
+            contents = [attachments_of(update, expected.weight_key) for update in replies]
+            odd = self.guard.suspects_to_leave_out(self.method, contents)
+            if self.has_own_code and not expected.personal:
+                odd |= incomplete(contents, trim)
+            reasons = {replies[index].node_id: f"its records differ from most: it {how}" for index, how in odd.items()}
+            validated.reject(Reason.RECORDS, {node: why for node, why in reasons.items() if not roster[node].trusted})
 
-        An exception that `ends_run` is raised, unless the caller ``may_retry`` without the replies that may have caused it.
-        """
-        restore = self._restorer()
+    def attempt(self, combine: Callable[[], Combined], expected: RoundRequest, given: Sequence[Update]) -> Combined:
+        """Aggregate the ``given`` replies, once. If a node makes that fail, the strategy gets its attributes back."""
+        before = [(layer, attributes_of(layer)) for layer in layers_of(self.strategy)]
+        contents = (attachments_of(update, expected.weight_key) for update in given)
         try:
             with np.errstate(over="ignore", invalid="ignore"):  # overflow is detected afterwards
                 combined = combine()
         except SkippedRound as skipped:
-            combined = Combined(skipped=str(skipped), counted=False)
+            return Combined(skipped=str(skipped), counted=False)
         except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
-            if not may_retry:
-                self._raise_or_log(error)
-            why = f"the inner strategy raised {in_words(error)}"
-            combined = Combined(skipped=why, quorum=False, counted=False, failed=True, raised=error)
+            all_came = len(given) >= len(expected.nodes)
+            self.guard.raise_if_own(self.method, error, layers_of(self.strategy), list(contents), all_came=all_came)
+            combined = Combined(
+                skipped=f"the inner strategy raised {in_words(error)}", quorum=False, counted=False, failed=True
+            )
+        else:
+            if combined.failed and self.has_own_code:
+                self.guard.blame_nodes(self.method, list(contents))
         if combined.failed:
-            restore()
-        return combined
-
-    def _restorer(self) -> Callable[[], None]:
-        """Return a function that gives the strategy and its wrappers their present attributes again."""
-        before = [(layer, attributes_of(layer)) for layer in layers_of(self.strategy)]
-
-        def restore() -> None:
             for layer, attributes in before:
                 vars(layer).clear()
                 vars(layer).update(attributes)
-
-        return restore
-
-    def raise_if_own(self, error: Exception, replay: Callable[[T], object], replies: Sequence[T], largest: int = 0) -> None:
-        """Raise an exception of the strategy that `is_own_error`. What a replay changes is undone, as by `undoing`."""
-
-        def replay_and_undo(reply: T) -> None:
-            restore = self._restorer()
-            undo = self.undoing(largest, needed=True)
-            try:
-                with np.errstate(over="ignore", invalid="ignore"):
-                    replay(reply)
-            finally:
-                undo()
-                restore()
-
-        if is_own_error(error, replay_and_undo, replies, self.metric_bound.attackers):
-            raise error
-
-    def _raise_or_log(self, error: Exception) -> None:
-        """Raise the exception of the strategy's last attempt if it `ends_run`; otherwise log its traceback."""
-        if ends_run(error, layers_of(self.strategy)):
-            raise error
-        LOG.warning("Where the inner strategy raised:\n%s", where(error))
-
-    def undoing(self, largest: int, *, needed: bool) -> Callable[[], None]:
-        """Return a function that undoes what the app's code changes in place from now on, in arrays up to ``largest`` entries.
-
-        That takes a copy of its state. So the function does nothing unless it is ``needed``, because the code may run again.
-        """
-        if not needed:
-            return lambda: None
-        from flwr_robustcomp.strategies.flower.variables import Variables  # noqa: PLC0415 - only where replies differ
-
-        return Variables([vars(layer) for layer in layers_of(self.strategy)], largest).restore
+        return combined
 
     def combine_packed(self, defended: KeptUpdates) -> Combined:
         """Do what a stock mean or optimiser does, from the defence's mean."""
@@ -329,13 +291,12 @@ class StrategyAdapter:
         """Call the strategy's ``aggregate_train``."""
 
         def sum_up(contents: Sequence[RecordDict], key: str | None = None, *args: Any, **options: Any) -> Mapping[str, Any]:
-            decoded_replies.note_aggregate()
             function = with_further(self.core.train_metrics_aggr_fn, args, options)
             return self._metrics(decoded_replies.decoded, functools.partial(decoded_replies.as_sent, contents), key, function)
 
-        replies = [reply for _, reply in decoded_replies.listed()]
+        replies = list(decoded_replies.replies.values())
         replies.extend(decoded_replies.without_model())
-        if self.wrapper is None and decoded_replies.replayed is None:
+        if self.wrapper is None:
             replies.extend(decoded_replies.errors())
         with self._hooks({"train_metrics_aggr_fn": sum_up}, replies), means.shortcut(decoded_replies.mean):
             result: Aggregate = self._run(self.method, server_round, replies)
@@ -346,7 +307,7 @@ class StrategyAdapter:
 
         def sum_up(contents: Sequence[RecordDict], key: str, *args: Any, **options: Any) -> Mapping[str, Any]:
             function = with_further(self.core.train_metrics_aggr_fn, args, options)
-            return aggregate_metrics(function, contents, key, "train_metrics_aggr_fn", self.metric_bound)
+            return self.guard.metrics("train_metrics_aggr_fn", function, contents, key)
 
         replies = [reply if reply.has_error() else with_content(reply, private_copy(reply.content)) for reply in messages]
         with self._hooks({"train_metrics_aggr_fn": sum_up}):
@@ -377,10 +338,10 @@ class StrategyAdapter:
         if function is FLOWERS_MEAN and self.wrapper is not None:
             return median_metrics(decoded.as_sent(bare=True), key)  # of all, not of Krum's choice
         if function is FLOWERS_MEAN and chosen is None:
-            return mean_metrics([update.metrics for update in decoded.replied], key, "train_metrics_aggr_fn", self.metric_bound)
+            return self.guard.mean([update.metrics for update in decoded.replied], key)
         read_replies = chosen or decoded.as_sent
         sent = read_replies(bare=function in (FLOWERS_MEAN, median_metrics))
-        return aggregate_metrics(function, sent, key, "train_metrics_aggr_fn", self.metric_bound)
+        return self.guard.metrics("train_metrics_aggr_fn", function, sent, key)
 
     def _hooks(self, functions: Mapping[str, Callable[..., Any]], replies: Sequence[Message] = ()) -> Hooks:
         """Return a context in which a FedAvg has these metrics functions, and accepts the ``replies`` even if they differ."""
@@ -388,8 +349,7 @@ class StrategyAdapter:
         if not isinstance(core, self.base):
             return Hooks(core, {})
         functions = {name: with_names_of(getattr(core, name, None), function) for name, function in functions.items()}
-        # With differences, the check also restores a hook that the app has replaced: `DecodedReplies.note_aggregate` needs it.
-        if replies and (self.differences or not conform(replies, self.core.weighted_by_key)) and has_check():
+        if replies and not conform(replies, self.core.weighted_by_key) and has_check():
             functions = {**functions, CHECK: functools.partial(check_leniently, self.core)}
         return Hooks(core, functions)
 
@@ -404,48 +364,32 @@ class StrategyAdapter:
         return Combined(None, metrics, f"{what} is not finite", counted=self.wrapper is not None, failed=True)
 
     def sum_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
-        """Call the strategy's ``aggregate_evaluate``; if it raises, retry without the replies that differ from the majority.
+        """Call the strategy's ``aggregate_evaluate``. If a node makes an override fail, return the metrics' medians."""
+        layers = layers_of(self.strategy)
+        evaluate = functools.partial(self._evaluate, server_round)
+        if not accepted:
+            return MetricRecord()
+        if not any(is_overridden(layer, "aggregate_evaluate", CHECK) for layer in layers):
+            return evaluate(accepted)
+        result = self.guard.call("aggregate_evaluate", evaluate, accepted, [each.message.content for each in accepted], layers)
+        return medians([reply.metrics for reply in accepted], self._weight_key) if result is None else result
 
-        If that fails too, return the metrics' medians, unless the exception `ends_run` or `is_own_error`.
-        """
-        odd = odd_ones([reply.message.content for reply in accepted])
-        usual = [reply for index, reply in enumerate(accepted) if index not in odd]
-        attempts = []
-        if accepted:
-            attempts.append(accepted)
-        if len(accepted) / 2 < len(usual) < len(accepted):
-            attempts.append(usual)
-        for replies in attempts:
-            may_retry = replies is not attempts[-1]
-            undo = self.undoing(0, needed=may_retry)
-            try:
-                return self._evaluate(server_round, replies)
-            except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
-                if not may_retry:
-                    self._raise_or_log(error)
-                    places = max(len(accepted), self.metric_bound.asked)  # also those of the nodes that failed
-                    self.raise_if_own(error, functools.partial(self._replay_evaluation, server_round, places), replies)
-                undo()
-                LOG.warning("aggregate_evaluate raised %s on %d of %d replies", in_words(error), len(replies), len(accepted))
-        if accepted:
-            LOG.warning("The medians stand in for aggregate_evaluate in this round")
-        return medians([reply.metrics for reply in accepted], self.sampling().get("weighted_by_key", "num-examples"))
-
-    def _replay_evaluation(self, server_round: int, copies: int, reply: Evaluation) -> None:
-        self._evaluate(server_round, [reply] * copies)
+    @property
+    def _weight_key(self) -> str:
+        return str(self.sampling().get("weighted_by_key", "num-examples"))
 
     def _evaluate(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         def sum_up(contents: Sequence[RecordDict], weight_key: str, *args: Any, **options: Any) -> MetricRecord:
             function = with_further(self.core.evaluate_metrics_aggr_fn, args, options)
             if function is FLOWERS_MEAN and self.wrapper is not None:
                 function = median_metrics
-            return aggregate_metrics(function, contents, weight_key, "evaluate_metrics_aggr_fn", self.metric_bound)
+            return self.guard.metrics("evaluate_metrics_aggr_fn", function, contents, weight_key)
 
         replies = [with_content(reply.message, private_copy(reply.message.content)) for reply in accepted]
         with self._hooks({"evaluate_metrics_aggr_fn": sum_up}, replies):
             result = MetricRecord(dict(self._run("aggregate_evaluate", server_round, replies) or {}))
-        key = self.sampling().get("weighted_by_key", "num-examples")
-        return bounded(result, [reply.message.content for reply in accepted], key, self.metric_bound)  # an override's own means
+        sent = [reply.message.content for reply in accepted]
+        return self.guard.bounded(result, sent, self._weight_key)  # an override's own means
 
     def is_news(self, topic: str) -> bool:
         """Whether this is the first call with this topic of the log."""

@@ -20,10 +20,10 @@ from flwr.app import Array, ArrayRecord, RecordDict
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import WireError, printable
-from flwr_robustcomp.strategies.replies.checks import are_finite
+from flwr_robustcomp.strategies.replies.checks import RESERVED, are_finite
 from flwr_robustcomp.wire.npy import record_of
 
-__all__ = ["FACTOR", "Outlier", "clip_further_arrays", "not_finite", "outliers", "rare_texts"]
+__all__ = ["FACTOR", "Outlier", "clip_further_arrays", "not_finite", "outliers", "unusual_values"]
 
 FACTOR = 5.0
 """A reply's metric or non-model array is clipped if it lies beyond the majority's range by more than this factor."""
@@ -188,7 +188,7 @@ def _measure(array: Array, *, may_be_complex: bool) -> tuple[float, int, bool]:
 class Outlier:
     """An outlying metric or config entry (reply ``index``, record ``key``, ``name``). ``value`` replaces it; None removes it.
 
-    ``label`` is set if the entry may be an id or a flag: an integer between 0 and the number of nodes.
+    ``label`` is set if the entry may be an id, a flag or a cluster: an integer between 0 and the number of nodes.
     """
 
     index: int
@@ -198,12 +198,16 @@ class Outlier:
     label: bool = False
 
 
-def outliers(contents: Sequence[RecordDict], trim: int, nodes: int, weights: Mapping[str, float]) -> list[Outlier]:
+def outliers(
+    contents: Sequence[RecordDict], trim: int, nodes: int, weights: Mapping[str, float], *, one_model: bool = True
+) -> list[Outlier]:
     """Find the outlying numbers in the replies' metric and config records, and return them with replacement values.
 
     The allowed range runs from the (``trim`` + 1)-th smallest to the (``trim`` + 1)-th largest value, widened by a factor of 5,
     or by the factor that ``weights`` gives for that metric. A list is judged by its extremes. Non-finite and non-numeric values
-    are replaced by the median. Integers from 0 to ``nodes`` are marked as possible ids.
+    are replaced by the median. Integers from 0 to ``nodes`` are marked as labels, and are no outliers if all differ.
+    But if the nodes train ``one_model``, a zero is no label where the others agree on an integer above 1. That is a count, as
+    of local steps, by which the app may divide.
     """
     entries: defaultdict[str, list[tuple[int, str, Any]]] = defaultdict(list)
     for index, content in enumerate(contents):
@@ -222,6 +226,8 @@ def outliers(contents: Sequence[RecordDict], trim: int, nodes: int, weights: Map
             continue
         factor, lists = weights.get(name, FACTOR), [_numbers(value) for value in finite.values()]
         low, high = sorted(map(min, lists))[trim], sorted(map(max, lists))[-1 - trim]
+        is_count = low == high > 1
+        are_ids = len(set(map(tuple, lists))) == len(lists)
         low, high = min(low / factor, low * factor), max(high / factor, high * factor)
         integers = 2 * sum(isinstance(numbers[0], int) for numbers in lists) > len(lists) and name not in weights
         median = sorted(finite.values(), key=lambda value: max(_numbers(value)))[(len(finite) - 1) // 2]
@@ -231,9 +237,11 @@ def outliers(contents: Sequence[RecordDict], trim: int, nodes: int, weights: Map
             elif min(numbers) < low or max(numbers) > high:
                 clipped = [min(max(float(number), low), high) for number in numbers]
                 limited = [math.ceil(number) for number in clipped] if integers else clipped
-                label = integers and all(isinstance(number, int) and 0 <= number <= max(high, nodes) for number in numbers)
-                detected.append(Outlier(index, key, name, limited if isinstance(value, list) else limited[0], label))
-    return detected + _rare_outliers(rare, trim)
+                smallest = 1 if is_count and one_model else 0
+                label = integers and all(isinstance(n, int) and smallest <= n <= max(high, nodes) for n in numbers)
+                if not (label and are_ids):
+                    detected.append(Outlier(index, key, name, limited if isinstance(value, list) else limited[0], label))
+    return [outlier for outlier in detected + _rare_outliers(rare, trim) if not outlier.name.startswith(RESERVED)]
 
 
 def _rare_outliers(rare: Sequence[Outlier], trim: int) -> list[Outlier]:
@@ -268,7 +276,13 @@ def not_finite(contents: Sequence[RecordDict], trim: int) -> list[int]:
     return indices if len(indices) <= trim else []
 
 
-def rare_texts(contents: Sequence[RecordDict], trim: int) -> dict[int, str]:
+def unusual_values(contents: Sequence[RecordDict], trim: int, nodes: int) -> dict[int, str]:
+    """Find the replies with an outlying number or a rare text, among so many ``nodes``; return one such entry by index."""
+    numbers = {o.index: f"has an unusual {printable(o.name, 64)!r}" for o in outliers(contents, trim, nodes, {})}
+    return numbers | _rare_texts(contents, trim)
+
+
+def _rare_texts(contents: Sequence[RecordDict], trim: int) -> dict[int, str]:
     """Find replies with a rare non-numeric config value, one sent by at most ``trim`` nodes; return a message by index.
 
     An entry is ignored if more than ``trim`` replies have such rare values in it, because some of them must be honest.

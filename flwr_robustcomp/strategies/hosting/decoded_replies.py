@@ -27,9 +27,8 @@ from flwr_robustcomp.strategies.hosting.attachments import Outlier
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
 from flwr_robustcomp.strategies.replies.metrics import medians
-from flwr_robustcomp.wire.flower import Parameters, private_copy, reply_to, with_content
-from flwr_robustcomp.wire.flower.callers import pending_aggregates
-from flwr_robustcomp.wire.npy import each_stored, record_of
+from flwr_robustcomp.wire.flower import private_copy, reply_to, with_content
+from flwr_robustcomp.wire.npy import record_of
 
 __all__ = ["DecodedReplies"]
 
@@ -53,16 +52,10 @@ class DecodedReplies:
         Finds the entries that have the same values in all replies. It needs `KeptUpdates`.
     wide : bool
         Whether floating arrays have double precision. An optimiser would magnify a narrower mean's rounding error into a step.
-    replayed : Update, optional
-        The update that stands for every node's, to find the cause of an exception.
     """
 
-    def __init__(
-        self, decoded: AcceptedUpdates, find_pins: FindPins | None = None, *, wide: bool = False, replayed: Update | None = None
-    ) -> None:
+    def __init__(self, decoded: AcceptedUpdates, find_pins: FindPins | None = None, *, wide: bool = False) -> None:
         self.decoded = decoded
-        self.replayed = replayed
-        self.noised_update = False  # whether a privacy wrapper has added noise to what `is_update`
         self.empty_record = ArrayRecord()  # the replies' models get its class
         self._find_pins = find_pins
         self._pins = functools.cache(functools.partial(_all_pins, decoded, find_pins))
@@ -70,7 +63,6 @@ class DecodedReplies:
         self._wide = wide
         self._consensus: dict[str, Consensus] = {}
         self._metrics: dict[int, dict[str, Any]] = {}
-        self._aggregates: list[list[bytes]] = []
 
     @functools.cached_property
     def replies(self) -> dict[int, Message]:
@@ -81,13 +73,6 @@ class DecodedReplies:
             replies |= {node: self._placeholder(node) for node in sorted(decoded.expected.nodes - replies.keys())}
         self._metrics = {node: dict(_metrics(reply.content)) for node, reply in replies.items()}
         return replies
-
-    def listed(self) -> list[tuple[int, Message]]:
-        """Return the dense replies that the strategy gets, each with its node."""
-        update = self.replayed
-        if update is None:
-            return list(self.replies.items())
-        return [(update.node_id, self._reply(update.node_id, update.message, update)) for _ in self.decoded.expected.nodes]
 
     @functools.cached_property
     def key(self) -> str:
@@ -117,7 +102,7 @@ class DecodedReplies:
     def _reply(self, node: int, message: Message, update: Update | None) -> Message:
         key = update.key if update is not None and update.key == update.choice else self.key
         content = reply_content(message.content, key, self._arrays(node, update), alone=self._is_private)
-        if self._is_private:  # a private round is never retried, so fill in missing metrics
+        if self._is_private:  # no reply may be left out, so fill in missing metrics
             key, typical_metrics = self._typical
             sent_metrics = _metrics(content)
             content.metric_records.clear()
@@ -278,31 +263,6 @@ class DecodedReplies:
             updates = [update for update in updates if update.node_id in given]
         return contents_as_sent([*updates, *validated.abstentions], expected, bare=bare)
 
-    def note_aggregate(self) -> None:
-        """Remember what Flower's own code has made of replies that hold updates. Call this from its metrics function.
-
-        An override that returns that aggregate has returned an update, and any other has taken a step. The values alone cannot
-        tell: from a model of zeros, both can be equal.
-        """
-        if self.decoded.differences:
-            self._aggregates.extend(map(_bytes_in, pending_aggregates()))
-
-    def is_update(self, model: ArrayRecord | Parameters) -> bool:
-        """Whether ``model`` is Flower's aggregate of the updates (`note_aggregate`), or a copy that no step can explain."""
-        if not self._aggregates:
-            return False
-        returned = _bytes_in(model)
-        has_same_objects = any({*map(id, noted)} == {*map(id, returned)} for noted in self._aggregates)
-        if has_same_objects:
-            return True
-        expected = self.decoded.expected
-        compressed = {slot.name for slot in expected.layout.compressed}  # a reloaded model has other dtypes in its buffers
-        places = [i for i, name in enumerate(expected.model) if name in compressed]
-        same_size = [noted for noted in self._aggregates if len(noted) == len(returned) == len(expected.model)]
-        is_copy = any(all(noted[i] == returned[i] for i in places) for noted in same_size)
-        began_at_zero = not any(expected.model[name].any() for name in compressed)
-        return is_copy and not began_at_zero
-
 
 def _all_pins(decoded: AcceptedUpdates, find_pins: FindPins | None) -> Mapping[str, Pin]:
     if find_pins is None or not isinstance(decoded, KeptUpdates):
@@ -331,10 +291,6 @@ def _settled(decoded: AcceptedUpdates, pins: Mapping[str, Pin], name: str, array
     if name in pins:
         settled |= pins[name].mask
     return settled
-
-
-def _bytes_in(model: ArrayRecord | Parameters) -> list[bytes]:
-    return list(each_stored(model) if isinstance(model, ArrayRecord) else model.tensors)
 
 
 def _metrics(content: RecordDict) -> Any:

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
-
-from flwr.app import Message
 
 from flwr_robustcomp.strategies.flower.dense_replies import error_replies
-from flwr_robustcomp.strategies.flower.guards import odd_ones
 from flwr_robustcomp.strategies.hosting.adapter import Combined, StrategyAdapter
 from flwr_robustcomp.strategies.hosting.attachments import not_finite
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import Reason
 
-__all__ = ["odd_nodes", "pass_on", "reject_spoilt"]
+__all__ = ["pass_on", "reject_spoilt"]
 
 
 def reject_spoilt(validated: ValidatedReplies, request: RoundRequest, trim: int) -> None:
@@ -32,44 +27,15 @@ def reject_spoilt(validated: ValidatedReplies, request: RoundRequest, trim: int)
     validated.reject(Reason.RECORDS, reasons)
 
 
-def odd_nodes(replies: Sequence[Update]) -> dict[int, str]:
-    """Return the nodes that may have broken a round of updates, and how they differ: those unlike most, or else all."""
-    odd = odd_ones([update.message.content for update in replies])
-    return {replies[index].node_id: how for index, how in (odd or dict.fromkeys(range(len(replies)), "has no model")).items()}
-
-
 def pass_on(
     adapter: StrategyAdapter, server_round: int, validated: ValidatedReplies, request: RoundRequest, policy: Policy, trim: int
 ) -> Combined:
-    """Give the app's strategy a round of such replies, ``trim`` of them Byzantine. If it raises, retry without the odd ones."""
-
-    def replies() -> list[Message]:
-        return [*(update.message for update in validated.accepted), *error_replies(validated.rejected, request.requests)]
-
-    def attempt(*, may_retry: bool) -> Combined:
-        shortfall = policy.shortfall(len(validated.accepted), validated.voters)
-        if shortfall is not None:
-            return Combined(skipped=shortfall, quorum=False)
-        return adapter.attempt(functools.partial(adapter.aggregate_without_model, server_round, replies()), may_retry=may_retry)
-
+    """Give the app's strategy a round of such replies, ``trim`` of them Byzantine."""
     reject_spoilt(validated, request, trim)
-
-    odd = odd_ones([update.message.content for update in validated.accepted])
-    may_retry = 0 < len(odd) < len(validated.accepted) / 2
-    undo = adapter.undoing(request.layout.dim, needed=may_retry)
-    combined = attempt(may_retry=may_retry)
-    if combined.raised is not None and may_retry:
-        undo()
-        why = combined.skipped
-        validated.reject(
-            Reason.RECORDS,
-            {validated.accepted[i].node_id: f"its records differ from most, it {how}, and {why}" for i, how in odd.items()},
-        )
-        combined = attempt(may_retry=False)
-    if combined.raised is not None:
-        adapter.raise_if_own(
-            combined.raised,
-            lambda update: adapter.aggregate_without_model(server_round, [update.message] * len(request.nodes)),
-            validated.accepted,
-        )
-    return combined
+    shortfall = policy.shortfall(len(validated.accepted), validated.voters)
+    if shortfall is not None:
+        return Combined(skipped=shortfall, quorum=False)
+    replies = [*(update.message for update in validated.accepted), *error_replies(validated.rejected, request.requests)]
+    return adapter.attempt(
+        functools.partial(adapter.aggregate_without_model, server_round, replies), request, validated.accepted
+    )

@@ -14,7 +14,7 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import SAMPLING
-from flwr_robustcomp.strategies.flower.guards import aggregate_metrics, bounded
+from flwr_robustcomp.strategies.flower.guards import Guard
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further
 from flwr_robustcomp.strategies.hosting import NO_RESULT, Aggregate, Combined, StrategyAdapter
 from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
@@ -32,7 +32,6 @@ from flwr_robustcomp.strategies.old_api.replies import (
 from flwr_robustcomp.strategies.old_api.strategy import OldCall, OldStrategy
 from flwr_robustcomp.strategies.protected import Facade
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
-from flwr_robustcomp.strategies.replies.metrics import MetricBound
 from flwr_robustcomp.wire.flower import ClientManager, FitRes, OldApiStrategy, Parameters, Scalar
 from flwr_robustcomp.wire.flower.old_strategies import OldFedAvg
 from flwr_robustcomp.wire.npy import each_stored, record_of
@@ -132,7 +131,7 @@ class OldAdapter(StrategyAdapter):
         """Call the strategy's ``aggregate_fit``."""
         sent = self._sent()
         results = []
-        for node, reply in decoded_replies.listed():
+        for node, reply in decoded_replies.replies.items():
             tensors: Any = _LazyTensors(reply.content.array_records[decoded_replies.key])
             size: Any = reply.content["metrics"][WEIGHT_KEY]
             result = FitRes(self._status, Parameters(tensors, "numpy.ndarray"), size, metrics_of(reply.content, sent.get(node)))
@@ -140,14 +139,11 @@ class OldAdapter(StrategyAdapter):
         given = [(result.num_examples, dict(result.metrics)) for _, result in results]
 
         def sum_up(pairs: _Pairs, *args: Any, **options: Any) -> Mapping[str, Any]:
-            decoded_replies.note_aggregate()
             function = with_further(getattr(self.core, _FIT_METRICS), args, options)
             return self._metrics(decoded_replies.decoded, None if pairs == given else pairs, function=function)
 
-        with self._hooks(
-            {_FIT_METRICS: sum_up} if getattr(self.core, _FIT_METRICS, None) or decoded_replies.decoded.differences else {}
-        ):
-            failures = self._failures(decoded_replies.decoded) if decoded_replies.replayed is None else []
+        with self._hooks({_FIT_METRICS: sum_up} if getattr(self.core, _FIT_METRICS, None) else {}):
+            failures = self._failures(decoded_replies.decoded)
             parameters, self.old_call.metrics = self.strategy.aggregate_fit(server_round, results, failures)
         return None if parameters is None else _named(parameters, decoded_replies.decoded), {}
 
@@ -168,7 +164,7 @@ class OldAdapter(StrategyAdapter):
             validated = decoded.validated
             updates = (*validated.accepted, *validated.abstentions)
             chosen = [(sent[u.node_id].num_examples, metrics_of(u.message.content, sent[u.node_id])) for u in updates]
-        return _summed_up(function, chosen, _FIT_METRICS, self.metric_bound)
+        return _summed_up(function, chosen, _FIT_METRICS, self.guard)
 
     def _sent(self) -> dict[int, FitRes]:
         return {node_of(proxy): result for proxy, result in self.old_call.results}
@@ -185,15 +181,6 @@ class OldAdapter(StrategyAdapter):
         ]
         return [] if self.private else [*self.old_call.failures, *faults]
 
-    def _replay_evaluation(self, server_round: int, copies: int, reply: Evaluation) -> None:
-        call = self.old_call
-        results = [pair for pair in call.results if node_of(pair[0]) == reply.node_id]
-        self.old_call = replace(call, results=results * (len(call.results) + len(call.failures)), failures=[])
-        try:
-            self._evaluate(server_round, [reply])
-        finally:
-            self.old_call = call
-
     def _evaluate(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         contents = {reply.node_id: reply.message.content for reply in accepted if "loss" in reply.metrics}
         results = [
@@ -205,15 +192,13 @@ class OldAdapter(StrategyAdapter):
         lost = [WireError("an evaluation was rejected")] * (len(self.old_call.results) - len(results))
         name = "evaluate_metrics_aggregation_fn"
         function = getattr(self.core, name, None)
-        with self._hooks(
-            {name: functools.partial(_summed_up, function, name=name, bound=self.metric_bound)} if function else {}
-        ):
+        with self._hooks({name: functools.partial(_summed_up, function, name=name, guard=self.guard)} if function else {}):
             loss, summary = self.strategy.aggregate_evaluate(server_round, results, [*self.old_call.failures, *lost])
         given = [(result.num_examples, result.metrics) for _, result in results]
-        summary = _updated(summary or {}, bounded(numbers_of(summary or {}), _contents(given), WEIGHT_KEY, self.metric_bound))
+        summary = _updated(summary or {}, self.guard.bounded(numbers_of(summary or {}), _contents(given), WEIGHT_KEY))
         self.old_call.metrics = {**summary, "robustcomp.evaluated": len(results)}
         figures = numbers_of({**summary, "loss": None if loss is None else float(loss)})
-        return bounded(figures, list(contents.values()), WEIGHT_KEY, self.metric_bound)
+        return self.guard.bounded(figures, list(contents.values()), WEIGHT_KEY)
 
 
 def _named(parameters: Parameters, decoded: AcceptedUpdates) -> ArrayRecord:
@@ -225,9 +210,7 @@ def _named(parameters: Parameters, decoded: AcceptedUpdates) -> ArrayRecord:
     return model
 
 
-def _summed_up(
-    function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs, name: str, bound: MetricBound
-) -> dict[str, Scalar]:
+def _summed_up(function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs, name: str, guard: Guard) -> dict[str, Scalar]:
     """Call the app's metrics function on (examples, metrics) pairs so that no client can crash it; logs call it ``name``."""
     returned: dict[str, Scalar] = {}
 
@@ -237,7 +220,7 @@ def _summed_up(
         returned.update(function(given) or {})  # type: ignore[arg-type]
         return numbers_of(returned)
 
-    return _updated(returned, aggregate_metrics(on_contents, _contents(pairs), WEIGHT_KEY, name, bound))
+    return _updated(returned, guard.metrics(name, on_contents, _contents(pairs), WEIGHT_KEY))
 
 
 def _contents(pairs: _Pairs) -> list[RecordDict]:

@@ -95,12 +95,11 @@ class AppStrategy:
         return arrays_replaced
 
     def combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
-        """Give the strategy the defence's mean if that is all it needs, and otherwise replies that are decoded when read.
-
-        If it raises, the round is skipped, unless the exception `ends_run` or `is_own_error`.
-        """
+        """Give the strategy the defence's mean if that is all it needs, and otherwise replies that are decoded when read."""
         if isinstance(updates, KeptUpdates) and self.adapter.stays_packed:
-            return self.adapter.attempt(functools.partial(self.adapter.combine_packed, updates))
+            return self.adapter.attempt(
+                functools.partial(self.adapter.combine_packed, updates), updates.expected, updates.replied
+            )
         from flwr_robustcomp.strategies.hosting.dense_aggregation import DenseAggregation  # noqa: PLC0415 - not for the default
 
         return DenseAggregation(self.adapter, self.transport.history.nodes.roster or Roster()).combine(updates, trim)

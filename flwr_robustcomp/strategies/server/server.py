@@ -22,6 +22,7 @@ from flwr_robustcomp.strategies.core.remainders import Remainders
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
 from flwr_robustcomp.strategies.defence.groups import GroupedDefence, has_groups
 from flwr_robustcomp.strategies.defence.stage import log_new
+from flwr_robustcomp.strategies.flower.guards import Guard
 from flwr_robustcomp.strategies.flower.private import (
     accountant_of,
     check_buffers,
@@ -102,7 +103,7 @@ class Server:
     stage_states: StageStates = field(init=False, default=StageStates())
     remainders: Remainders = field(init=False, default_factory=Remainders)
     logged: set[str] = field(init=False, default_factory=set)  # the topics of the defence's notices so far
-    metric_bound = MetricBound()  # of the latest aggregation
+    guard: Guard = field(init=False, default_factory=Guard)
 
     def __post_init__(self) -> None:
         self.bits = BitController(self.transport.packing)
@@ -110,6 +111,7 @@ class Server:
     def take_adapter(self, adapter: StrategyAdapter) -> None:
         """Let the app's strategy combine the updates and aggregate the evaluations from now on."""
         self.adapter = adapter
+        self.guard = adapter.guard
         self.transport.evaluation.weight_required = adapter.evaluation_is_weighted
 
     @property
@@ -217,7 +219,7 @@ class Server:
             result = finish(replies, report, outcome, combined)
         except Skip as skip:
             result = RoundResult(skip.report, replies.validated, metrics=skip.metrics)
-        self.metric_bound.log("aggregate_train")
+        self.guard.bound.log("aggregate_train")
         self._compare_variances(replies, result.arrays)
         self.transport.settle(replies.validated, result.arrays)
         return self._with_privacy(result)
@@ -303,9 +305,7 @@ class Server:
         """Set the bound on the means of these replies' metrics."""
         sent = {reply.node_id: reply.metrics for reply in replies}
         history = self.transport.history
-        self.metric_bound = MetricBound(sent, attackers, history.nodes.roster or Roster(), history.ledger.names, asked)
-        if self.adapter is not None:
-            self.adapter.metric_bound = self.metric_bound
+        self.guard.bound = MetricBound(sent, attackers, history.nodes.roster or Roster(), history.ledger.names, asked)
 
     def _note_moves(self, replies: Replies, round_: Round, outcome: Outcome) -> None:
         """Show the monitor how far each update pulls the step."""
@@ -383,7 +383,7 @@ class Server:
         self._bound_metrics(accepted, evaluation.attackers, len(evaluation.nodes))
         with self.transport.history.guarding():
             result = sum_up(server_round, accepted)
-        self.metric_bound.log("aggregate_evaluate")
+        self.guard.bound.log("aggregate_evaluate")
         self.transport.history.evaluated(server_round, result, "nodes")
         result.update(evaluation.counts(len(accepted)))
         result.update(self.transport.downlink_encoder.traffic.evaluation_metrics())

@@ -3,6 +3,21 @@
 Most helpers serve this package's simulation grids; under `flwr run` and in a deployment Flower does that work itself.
 Differences between Flower versions (docs/reference/installation.md) are detected by names and parameters, never by version
 numbers. No private name is required: where one has changed, the public API takes over, with a warning if anything is lost.
+
+These are all the patches that a client or a server applies to Flower:
+
+======================  ========================================  ==============================================================
+Where                   What it replaces                          What it guards
+======================  ========================================  ==============================================================
+`noise`                 NumPy's global generator in the wrappers  Privacy: noise that can be drawn again can be subtracted.
+`clipping`              the adaptive clipping norm, for one call  Privacy: the noise must fit the norm that clipped the updates.
+`means.shortcut`        FedAvg's weighted mean                    Memory: an override that passes all replies on decodes none.
+`means.CHECK`           FedAvg's check of replies, for one call   The run: one reply with other metrics would end it.
+`allow_time_to_end`     the timeout of a ClientApp's exit         A node's state, which is lost if its upload is cut off.
+`commands`              how a SuperNode begins a task             Only under `robustcomp supernode`, which exists for this.
+======================  ========================================  ==============================================================
+
+`callers` changes nothing, but reads from the stack what Flower does not pass on.
 """
 
 from __future__ import annotations

@@ -13,9 +13,7 @@ from collections.abc import Callable, Collection, Iterator
 from types import FrameType
 from typing import Any, TypeVar
 
-from flwr.app import ArrayRecord
-
-from flwr_robustcomp.wire.flower import Parameters, internal, warn_once
+from flwr_robustcomp.wire.flower import internal
 
 __all__ = [
     "callers",
@@ -25,7 +23,6 @@ __all__ = [
     "local_of_start",
     "loops_timeout",
     "old_servers_rounds",
-    "pending_aggregates",
     "rounds_of_starts",
 ]
 
@@ -105,20 +102,6 @@ def local_of(error: BaseException, kind: type[T]) -> T | None:
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     flowers = [frame for frame in frames if str(frame.f_globals.get("__name__")).startswith("flwr.")]
     return next((value for frame in flowers for value in frame.f_locals.values() if isinstance(value, kind)), None)
-
-
-def pending_aggregates() -> list[ArrayRecord | Parameters]:
-    """Return the models in the local variables of the innermost call of Flower's ``aggregate_train`` or ``aggregate_fit``.
-
-    Flower's strategies call their metrics function after they have aggregated the arrays, so call this from there.
-    """
-    for frame in _calls_of({"aggregate_train", "aggregate_fit"}):
-        if str(frame.f_globals.get("__name__")).startswith("flwr."):
-            models = [value for value in _locals_of(frame).values() if isinstance(value, ArrayRecord | Parameters)]
-            if not models and not hasattr(_locals_of(frame).get("self"), "strategy"):  # a wrapper has none yet
-                warn_once(frame.f_code.co_qualname, 'with reply = "update", your override must subtract the aggregate itself')
-            return models
-    return []
 
 
 def flowers_loop() -> Callable[..., Any] | None:

@@ -1,4 +1,4 @@
-"""A shortcut through the weighted mean in Flower's ``FedAvg.aggregate_train``, which its optimisers inherit."""
+"""The private parts of ``FedAvg.aggregate_train``, which the optimisers inherit: its check of the replies, and its mean."""
 
 from __future__ import annotations
 
@@ -12,9 +12,13 @@ from typing import Any
 from flwr.app import ArrayRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
+from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.wire.flower import warn_once
 
-__all__ = ["shortcut"]
+__all__ = ["CHECK", "has_check", "shortcut"]
+
+CHECK = "_check_and_log_replies"
+"""The name of the method by which Flower's strategies split and validate their replies."""
 
 Shortcut = Callable[[Sequence[RecordDict], str], ArrayRecord | None]
 """Gets the replies' contents and the name of their weight. Returns their mean, or None to let Flower compute it."""
@@ -22,6 +26,15 @@ Shortcut = Callable[[Sequence[RecordDict], str], ArrayRecord | None]
 _MEAN = "aggregate_arrayrecords"
 
 _SHORTCUT: ContextVar[Shortcut | None] = ContextVar("shortcut", default=None)
+
+
+def has_check() -> bool:
+    """Whether this Flower has the private method `CHECK` in the form that the server hooks; warns once if not."""
+    method = getattr(FedAvg, CHECK, None)
+    if callable(method) and list(signature_of(method).parameters) == ["self", "replies", "is_train", "validate"]:
+        return True
+    warn_once(f"FedAvg.{CHECK}", "replies whose records differ from the others' may be rejected, or cost a round")
+    return False
 
 
 @dataclass(frozen=True)

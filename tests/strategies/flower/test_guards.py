@@ -12,12 +12,12 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, FedTrimmedAvg, K
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp import Decompressed, Policy, wire
+from flwr_robustcomp import Decompressed, wire
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
-from flwr_robustcomp.errors import ConfigurationError, QuorumError
+from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies import Reason
-from flwr_robustcomp.strategies.flower.guards import odd_ones
+from flwr_robustcomp.strategies.flower.guards import incomplete, odd_ones
 from tests.support.rounds import MODEL, SAMPLING, answer, ask, updates
 
 XS = updates(5)
@@ -108,26 +108,24 @@ def test_the_weight_is_found_in_whatever_record_it_stands() -> None:
     assert len(strategy.reports[-1].kept) == 5
 
 
-def test_a_metrics_function_of_ones_own_sees_all_and_may_fail(caplog: pytest.LogCaptureFixture) -> None:
-    seen: list[dict[str, Any]] = []
+def test_a_metrics_function_sees_all_replies_until_it_fails_on_an_odd_one() -> None:
+    calls: list[list[dict[str, Any]]] = []
 
     def best(contents: list[RecordDict], key: str) -> MetricRecord:
-        seen[:] = [dict(content["metrics"]) for content in contents]
-        return MetricRecord({"best": min(one["loss"] for one in seen)})
+        calls.append([dict(content["metrics"]) for content in contents])
+        return MetricRecord({"best": min(one["loss"] for one in calls[-1])})
 
     told = _alike(loss=2.0)
     told[0]["extra"] = 1
     strategy: Any = Decompressed(FedAvg(train_metrics_aggr_fn=best, **SAMPLING), compressor=L1Sign())
     arrays, metrics = _play(strategy, told)
     assert arrays is not None and metrics["best"] == 2.0 and "loss" not in metrics
-    assert seen == told
+    assert calls == [told]
     del told[3]["loss"]
-    assert _play(strategy, told)[1]["best"] == 2.0  # without the replies that differ
-    told[1]["other"] = 1  # now most differ
-    with caplog.at_level("WARNING", logger="flwr"):
-        arrays, metrics = _play(strategy, told)
-    assert arrays is not None and metrics["loss"] == 2.0 and "best" not in metrics
-    assert "train_metrics_aggr_fn raised KeyError: 'loss': the medians stand in for it" in caplog.text
+    arrays, metrics = _play(strategy, told)
+    assert arrays is not None and metrics["loss"] == 2.0 and "best" not in metrics  # the medians
+    assert _play(strategy, told)[1]["best"] == 2.0
+    assert [len(call) for call in calls] == [5, 5, 3]
     assert strategy.strategy.train_metrics_aggr_fn is best
 
 
@@ -137,17 +135,17 @@ def test_metrics_that_the_inner_strategy_adds_are_kept() -> None:
     assert (metrics["mine"], metrics["loss"], metrics["robustcomp.kept"]) == (5.0, 2.0, 5)
 
 
-def test_whoever_makes_the_inner_strategy_raise_is_left_out() -> None:
+@pytest.mark.parametrize("fault", [{}, {"loss": -1.0}])
+def test_without_a_trim_a_node_that_makes_the_strategy_raise_costs_one_round(fault: dict[str, float]) -> None:
     told = _alike(loss=2.0)
-    del told[2]["loss"]
+    told[2] = {"num-examples": 2, **fault}
     strategy: Any = Decompressed(Needing(**SAMPLING), compressor=L1Sign())
-    arrays, metrics = _play(strategy, told)
+    assert _play(strategy, told)[0] is None
+    assert (strategy.reports[-1].quorum, strategy.reports[-1].kept) == (False, ())
+    arrays, metrics = _play(strategy, told, round_=2)
     assert arrays is not None and metrics["mine"] == 4.0
     (rejection,) = strategy.reports[-1].rejected
-    assert rejection.reason is Reason.RECORDS
-    assert rejection.detail == (
-        "its records differ from most, it lacks 'loss' of 'metrics', a number, and the inner strategy raised KeyError: 'loss'"
-    )
+    assert rejection.reason is Reason.RECORDS and "'loss'" in rejection.detail
     assert rejection.node_id not in strategy.reports[-1].kept
 
 
@@ -155,26 +153,6 @@ def test_what_an_inner_strategy_raises_on_replies_that_are_alike_ends_the_run() 
     strategy: Any = Decompressed(Needing(**SAMPLING), compressor=L1Sign())
     with pytest.raises(KeyError, match="loss"):
         _play(strategy, _alike())
-
-
-def test_it_costs_the_round_and_the_policys_patience(caplog: pytest.LogCaptureFixture) -> None:
-    strategy: Any = Decompressed(Needing(**SAMPLING), compressor=L1Sign(), policy=Policy(patience=2))
-    _play(strategy, _alike(loss=2.0))
-    bad = _alike(loss=2.0)
-    bad[4]["loss"] = -1.0
-    with caplog.at_level("WARNING", logger="flwr"):
-        assert _play(strategy, bad, round_=2)[0] is None
-    report = strategy.reports[-1]
-    assert (report.skipped, report.quorum, report.kept) == (
-        "the inner strategy raised ValueError: a loss below zero",
-        False,
-        (),
-    )
-    assert "in aggregate_train" in caplog.text
-    assert not any(record.exc_info for record in caplog.records)
-    _play(strategy, bad, round_=3)
-    with pytest.raises(QuorumError, match="a loss below zero"):
-        ask(strategy, 5, round_=4)
 
 
 def test_state_that_a_failed_call_changed_is_taken_back() -> None:
@@ -187,6 +165,7 @@ def test_state_that_a_failed_call_changed_is_taken_back() -> None:
     told = _alike(loss=2.0)
     del told[2]["loss"]
     strategy: Any = Decompressed(Half(**SAMPLING), compressor=L1Sign())
+    assert _play(strategy, told)[0] is None
     arrays, _ = _play(strategy, told)
     other: Any = Decompressed(FedAdam(**SAMPLING), compressor=L1Sign())
     replies = [answer(m, x, L1Sign(), metrics={"num-examples": 2}) for m, x in zip(ask(other, 5), XS, strict=True)]
@@ -236,16 +215,15 @@ def test_an_evaluation_of_ones_own_sees_what_clients_sent() -> None:
     assert strategy.strategy.seen == told
 
 
-def test_one_client_does_not_end_the_run_by_its_evaluation(caplog: pytest.LogCaptureFixture) -> None:
+def test_one_client_does_not_end_the_run_by_its_evaluation() -> None:
     told = _alike(loss=2.0)
     del told[0]["loss"]
     strategy: Any = Decompressed(Judging(**SAMPLING), compressor=L1Sign())
-    with caplog.at_level("WARNING", logger="flwr"):
-        metrics = _evaluate(strategy, told)
-    assert metrics["worst"] == 2.0 and "aggregate_evaluate raised KeyError: 'loss'" in caplog.text
+    assert _evaluate(strategy, told)["loss"] == 2.0  # the median
+    assert _evaluate(strategy, told)["worst"] == 2.0
     told = _alike(loss=2.0)
     told[0]["loss"] = -1.0
-    assert "worst" not in _evaluate(strategy, told)
+    assert _evaluate(strategy, told)["worst"] == 2.0
     with pytest.raises(KeyError, match="loss"):  # no client sends it, so the error is the app's
         _evaluate(strategy, _alike())
 
@@ -266,6 +244,16 @@ def test_a_majority_that_is_alike_is_never_odd(usual: dict[str, Any], odd: list[
     for i, one in enumerate(odd, start=len(odd) + 1):
         same = {k: len(v) if isinstance(v, list) else None for k, v in one.items()} == shape
         assert (i in found) is not same
+
+
+def test_a_record_whose_entries_vary_by_design_makes_no_reply_incomplete() -> None:
+    classes = ["abc", "abc", "abc", "ab", "bc", "ac", "abc"]
+    contents = [
+        RecordDict({"m": MetricRecord({"loss": 1}), "classes": MetricRecord(dict.fromkeys(held, 1))}) for held in classes
+    ]
+    assert incomplete(contents, 2) == {}
+    del contents[0]["m"]["loss"]
+    assert list(incomplete(contents, 2)) == [0]
 
 
 def test_other_kinds_of_records_are_odd_too() -> None:

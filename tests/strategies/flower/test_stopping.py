@@ -53,7 +53,7 @@ def crash():
     raise OSError("the data are not mounted")
 
 
-FAULTS = {"crash": crash, "huge": lambda: {"loss": 1e9}, "slight": lambda: {"loss": 0.99}, "missing": dict}
+FAULTS = {"crash": crash, "huge": lambda: {"loss": 1e9}, "missing": dict}
 
 
 def new_app(phase, hook, check, metrics_of, config):
@@ -144,7 +144,7 @@ def complain(kind, losses):
 @pytest.mark.parametrize("place", PLACES, ids="-".join)
 def test_a_faulty_node_costs_at_most_its_round(place):
     draw = random.Random(str(place))
-    for fault, faulty_round in zip(FAULTS, draw.sample([1, 1, 2, 2], 4), strict=True):
+    for fault, faulty_round in zip(FAULTS, draw.sample([1, 1, 2, 2], 3), strict=True):
         check = functools.partial(complain, draw.choice(COMPLAINTS))
         reports = run(place, check, fault, faulty_round, trim=draw.choice([0, 1])).reports
         assert len(reports) == ROUNDS
@@ -156,49 +156,42 @@ def test_a_faulty_node_costs_at_most_its_round(place):
 def test_the_app_ends_its_run_whatever_a_node_does(place):
     def stop(kind, calls, losses):
         calls.append(losses)
-        if place[2] != "method" and None in losses:
-            raise KeyError("loss")
         raise kind("that will do")
 
     for fault, kind in zip(["crash", "missing"], random.Random(str(place)).sample(STOPS, 2), strict=True):
         calls = []
         with pytest.raises(kind, match="that will do"):
             run(place, functools.partial(stop, kind, calls), fault, 1)
-        assert len(calls) <= 2  # in the first round
+        assert len(calls) == 1
 
 
 @pytest.mark.parametrize("place", PLACES, ids="-".join)
-def test_the_apps_own_exception_does_not_count_on_a_reply_that_is_then_left_out(place):
-    def check(losses):
-        if len(losses) == NODES and losses.count(None) == 1 and not raised:
-            raised.append(losses)
-            raise Enough
-
-    raised = []
-    assert len(run(place, check, "missing", 2).reports) == ROUNDS
-    assert raised
+def test_the_app_is_called_once_a_round_without_an_incomplete_reply(place):
+    calls = []
+    reports = run(place, calls.append, "missing", 2).reports
+    assert [losses.count(1.0) for losses in calls] == [NODES, NODES - 1, NODES]
+    assert not any(report.skipped for report in reports)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES, ids="-".join)
-def test_an_error_of_the_app_ends_the_run_with_its_model_whatever_a_node_does(place):
-    def fail_from_second_call(kind, calls, losses):
+def test_an_error_of_the_app_ends_the_run_with_its_model(place):
+    def fail_from_second_call(losses):
         calls.append(losses)
         if len(calls) > 1:
             raise kind("the disk is full")
 
-    draw = random.Random(str(place))
-    for fault in FAULTS:
-        kind = draw.choice(COMPLAINTS)
-        with pytest.raises(kind, match="the disk is full") as caught:
-            run(place, functools.partial(fail_from_second_call, kind, []), fault, 2, trim=draw.choice([0, 1]))
-        (weights,) = caught.value.result.arrays.to_numpy_ndarrays()
-        assert weights == pytest.approx(1 if place[1] == "train" else 2)
+    calls, kind = [], random.Random(str(place)).choice(COMPLAINTS)
+    with pytest.raises(kind, match="the disk is full") as caught:
+        run(place, fail_from_second_call, "crash", faulty_round=None)
+    (weights,) = caught.value.result.arrays.to_numpy_ndarrays()
+    assert weights == pytest.approx(1 if place[1] == "train" else 2)
+    assert len(calls) == 2
 
 
 @pytest.mark.parametrize("phase", ["train", "evaluate"])
 def test_the_log_shows_where_the_app_raised(phase, caplog):
-    run(("new", phase, "method"), functools.partial(complain, RuntimeError), "slight", 1)
+    run(("new", phase, "method"), functools.partial(complain, RuntimeError), "crash" if phase == "train" else "huge", 1)
     assert "in complain" in caplog.text
 
 

@@ -17,7 +17,7 @@ from tests.support.federation import record, values
 from tests.support.rounding import ROUNDING
 
 
-def run(strategy, attach, rounds=1, nodes=10):
+def run(strategy, attach, rounds=1, nodes=10, skipped=()):
     """Every node moves the weights by about 0.01; ``attach(node, round)`` returns its metrics and further records."""
     app = ClientApp(mods=[configured_mod])
 
@@ -31,7 +31,7 @@ def run(strategy, attach, rounds=1, nodes=10):
 
     server = configured_strategy(strategy, {})
     result = server.start(InProcessGrid(app, nodes), record({"w": np.zeros((4, 4), "f4")}), num_rounds=rounds)
-    assert not any(report.skipped for report in server.reports)
+    assert [report.round_ for report in server.reports if report.skipped] == [*skipped]
     run.metrics = result.train_metrics_clientapp
     return values(result.arrays)["w"], server
 
@@ -51,10 +51,13 @@ def test_a_record_that_one_node_adds_is_removed():
 
 def test_a_node_adds_no_array_to_the_model_through_a_mean_of_all_records():
     model, strategy = run(
-        Summing(fraction_evaluate=0.0), lambda node, _: ({}, {} if node else {"more": record({"x": np.ones(3)})})
+        Summing(fraction_evaluate=0.0),
+        lambda node, _: ({}, {} if node else {"more": record({"x": np.ones(3)})}),
+        2,
+        skipped=[1],
     )
     assert abs(model - 0.01).max() < 0.005
-    assert [rejection.reason for rejection in strategy.reports[0].rejected] == ["records"]
+    assert [rejection.reason for rejection in strategy.reports[1].rejected] == ["records"]
 
 
 @pytest.mark.parametrize(
@@ -162,7 +165,7 @@ def test_a_further_array_of_weights_cannot_be_cancelled(honest, hostile):
     assert min(content["fisher"]["w"].numpy().min() for content in contents) >= 0
 
 
-def test_a_text_that_the_strategy_does_not_know_costs_its_sender_alone():
+def test_a_text_that_the_strategy_does_not_know_gets_its_sender_rejected():
     class ByDevice(new.FedAvg):
         def aggregate_train(self, server_round, replies):
             self.kinds = [
@@ -173,7 +176,7 @@ def test_a_text_that_the_strategy_does_not_know_costs_its_sender_alone():
     def attach(node, _):
         return {}, {"info": ConfigRecord({"device": ["phone", "server"][node % 2] if node else "?", "site": str(node)})}
 
-    _, strategy = run(ByDevice(fraction_evaluate=0.0), attach)
+    _, strategy = run(ByDevice(fraction_evaluate=0.0), attach, 2, skipped=[1])
     assert sorted(strategy.kinds) == [0] * 4 + [1] * 5
 
 

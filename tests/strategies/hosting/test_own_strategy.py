@@ -1,4 +1,4 @@
-"""The user's method runs on the user's object, with its own class, once a round, and again only after it failed."""
+"""The user's method runs on the user's object, with its own class, once a round."""
 
 import copy
 import pickle
@@ -196,17 +196,21 @@ def test_frozen_rows_stay_exact_unless_the_strategy_moves_them(base):
     np.testing.assert_allclose(model["decayed"][50:], 0.999**2 * start["decayed"][50:], rtol=1e-5)
 
 
+@pytest.mark.parametrize(("api", "name"), [(new, "FedAvg"), (new, "Krum"), (old, "FedAvg"), (old, "FedMedian")])
+def test_an_override_that_returns_an_aggregate_of_updates_is_refused(api, name):
+    with pytest.raises(ConfigurationError, match="must return the new model"):
+        one_round(passing_on(getattr(api, name)), {"reply": "update"})
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("api", [new, old])
-@pytest.mark.parametrize("name", ["FedAvg", "FedMedian", "FedTrimmedAvg", "Krum", "Client", "Server"])
-def test_flowers_aggregate_of_updates_is_subtracted(api, name):
-    private = getattr(api, f"DifferentialPrivacy{name}SideFixedClipping", None)
-    base, start = getattr(api, name, api.FedAvg), START | {"steps": np.ones(1, "f4")}
-
+@pytest.mark.parametrize("side", ["Client", "Server"])
+def test_an_override_under_privacy_averages_weights_even_if_nodes_send_updates(api, side):
     def wrap(strategy):
-        return private(strategy, 0.0, 99.0, NODES) if private else strategy
+        return getattr(api, f"DifferentialPrivacy{side}SideFixedClipping")(strategy, 0.0, 99.0, NODES)
 
-    assert_close(*(one_round(cls, {"reply": "update"}, wrap, start)[0] for cls in (passing_on(base), base)))
+    start = START | {"steps": np.ones(1, "f4")}
+    assert_close(*(one_round(cls, {"reply": "update"}, wrap, start)[0] for cls in (passing_on(api.FedAvg), api.FedAvg)))
 
 
 @pytest.mark.parametrize("base", [new.FedAvg, new.FedAdam])
@@ -216,15 +220,6 @@ def test_an_override_can_roll_the_whole_model_back(base):
             return record(START), super().aggregate_train(server_round, replies)[1]
 
     assert_close(one_round(Undoing, {})[0], START)
-
-
-def test_a_reloaded_aggregate_of_updates_is_subtracted():
-    class Reloading(new.FedAvg):
-        def aggregate_train(self, server_round, replies):
-            mean, metrics = super().aggregate_train(server_round, replies)
-            return record({name: w.astype(START[name].dtype) for name, w in values(mean).items()}), metrics
-
-    assert_close(*(one_round(cls, {"reply": "update"})[0] for cls in (Reloading, new.FedAvg)))
 
 
 @pytest.mark.parametrize(("trusted", "rank"), [(False, 10), (True, 16)])
@@ -240,24 +235,25 @@ def test_the_metrics_of_a_trusted_node_are_not_clipped(trusted, rank):
     assert strategy.rank == rank
 
 
-def test_a_step_from_zeros_is_not_taken_for_an_update():
-    class Adding(new.FedAvg):
+@pytest.mark.parametrize("start", [0.0, 2.0])
+def test_an_override_subtracts_the_updates_itself(start):
+    class Subtracting(new.FedAvg):
+        def configure_train(self, server_round, arrays, config, grid):
+            self.model = arrays["w"].numpy()
+            return super().configure_train(server_round, arrays, config, grid)
+
         def aggregate_train(self, server_round, replies):
             mean, metrics = super().aggregate_train(server_round, replies)
-            mean.update(record({"w": 0 + mean["w"].numpy()}))
-            return mean, metrics
+            return record({"w": self.model - mean["w"].numpy()}), metrics
 
-    grid = federation(config=(config := {"robustcomp.reply": "update"}), moves=lambda w, node: 1)
-    for cls, expected in ((Adding, 1), (passing_on(new.FedAvg), -1)):
-        result = configured_strategy(cls(), config).start(grid, record({"w": np.zeros(9, "f4")}), num_rounds=1)
-        assert_close(values(result.arrays), {"w": expected}, "w")
+    grid = federation(config=(config := {"robustcomp.reply": "update"}), moves=lambda w, node: 1 - w)
+    result = configured_strategy(Subtracting(), config).start(grid, record({"w": np.full(9, start, "f4")}), num_rounds=2)
+    assert_close(values(result.arrays), {"w": start - 2}, "w")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("api", [new, old])
-@pytest.mark.parametrize(
-    "table", [{"strategy": {"rule": "median"}}, {"step": "momentum"}, {"step": "adam", "reply": "update"}, {}]
-)
+@pytest.mark.parametrize("table", [{"strategy": {"rule": "median"}}, {"step": "momentum"}, {"step": "adam"}, {}])
 def test_an_override_works_with_a_rule_a_step_and_a_root(api, table):
     def halve(server_round, arrays):
         return record({name: w / 2 if w.dtype.kind == "f" else w for name, w in values(arrays).items()})

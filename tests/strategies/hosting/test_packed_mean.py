@@ -32,20 +32,20 @@ def rebuilt(replies):
     return replies
 
 
-def overriding(change, base=FedAvg, **options):
+def overriding(change, base=FedAvg, keeps_model=False, **options):
     class Mine(base):
         def aggregate_train(self, server_round, replies):
             mean, metrics = super().aggregate_train(server_round, change(list(replies)))
             self.mean = values(mean)
-            return mean, metrics
+            return (record(initial("float32")) if keeps_model else mean), metrics
 
     return Mine(fraction_evaluate=0.0, **options)
 
 
 def mean_after(change, base=FedAvg, start=None, config=None, **options):
     config = CONFIG | (config or {})
-    strategy = overriding(change, base, **options)
     reply = config.get("robustcomp.reply", "weights")
+    strategy = overriding(change, base, reply == "update", **options)
     model = run_new(configured_strategy(strategy, config), start or initial("float32"), config, reply)
     return strategy.mean, model
 

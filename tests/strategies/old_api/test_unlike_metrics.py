@@ -35,6 +35,8 @@ def test_a_reply_on_which_the_strategys_own_code_raises_is_rejected() -> None:
     strategy = wrapped(Reading(**options()))
     proxies = asked(strategy)
     results = [(proxies[0], packed(5.0)), *((proxy, packed(1.0, accuracy=0.5)) for proxy in proxies[1:])]
+    assert strategy.aggregate_fit(1, results, [])[0] is None
+    asked(strategy)
     result, metrics = strategy.aggregate_fit(1, results, [])
     assert (metrics["accuracy"], moved(result), metrics["robustcomp.rejected"]) == (0.5, 1, 1)
     assert strategy.rounds == 1  # the first call left nothing behind

@@ -84,7 +84,7 @@ def test_a_function_of_the_users_own_gets_no_reply_without_a_weight() -> None:
     seen: list[int] = []
 
     def own(contents: list[RecordDict], key: str) -> MetricRecord:
-        seen.extend(int(float(str(content["metrics"][key]))) for content in contents)
+        seen.extend(int(float(str(next(iter(content.metric_records.values()))[key]))) for content in contents)
         return MetricRecord()
 
     strategy = _strategy("norm-threshold", evaluate_metrics_aggr_fn=own)
