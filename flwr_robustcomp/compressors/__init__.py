@@ -91,6 +91,3 @@ CHOICES: Registry[type[Choice]] = Registry.of(
     }
 )
 """Registry of the rules that choose a compressor per array, keyed by the name used in scenarios."""
-
-_WIRE_ONLY: dict[str, type[Compressor]] = Registry.of({"masked-drive": "compressors.masked_drive:MaskedDrive"})
-"""Registry of the compressors that the package applies by itself and users never name. It is needed to decode them."""

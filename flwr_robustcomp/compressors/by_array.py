@@ -2,7 +2,7 @@
 
 A sum is a list of `ArraySum`s, one for each array of the model.
 
-For norms and sums, only payloads not in the `Arraywise` format are decoded, one by one. Clipping decodes all, slice by slice.
+Norms and sums decode one payload at a time, and none of `Arraywise`. Clipping decodes all, slice by slice.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import accumulate, compress, pairwise
 from statistics import median
-from typing import Any, cast
+from typing import cast
 
 import numpy as np
 from torch import Tensor
@@ -22,7 +22,6 @@ from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise import Arraywise, queries
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
 from flwr_robustcomp.compressors.arraywise.folding import Folding, Shapes, Subspace
-from flwr_robustcomp.compressors.arraywise.queries import Stack
 from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Windows
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask
@@ -42,7 +41,6 @@ __all__ = [
     "array_norms",
     "has_ranges",
     "split_sum",
-    "unmasked_norms",
 ]
 
 DOUBLINGS = 3
@@ -62,9 +60,9 @@ That saves time. Smaller margins, as for IID data, skip it, since they seldom ha
 
 def array_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Doubles:
     """Return the l2 norm of each model array in a compressed update. ``shapes`` lists the arrays."""
-    if isinstance(compressor, Arraywise) and compressor.is_own(payload):
+    if isinstance(compressor, Arraywise):
         return compressor.array_norms(payload)
-    if len(shapes) == 1 and not _is_masked(compressor, payload):
+    if len(shapes) == 1:
         return np.array([compressor.norm(payload)])
     return np.array([*map(array_norm, _arrays(_values(compressor, payload), shapes))])
 
@@ -85,17 +83,6 @@ def has_ranges(compressor: Compressor) -> bool:
     """
     q = compressor.plain or compressor
     return not q.sparse or bool(getattr(q, "shared", False)) or (getattr(q, "ratio", None) or 0) > 0.5
-
-
-def unmasked_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Doubles:
-    """Return a `MaskedDrive` payload's per-array norms, including the quantisation noise in its all-zero rows.
-
-    Decoding clears that noise, but it enters a sum wherever another reply updates these rows. Other payloads give zeros.
-    """
-    if not _is_masked(compressor, payload):
-        return np.zeros(len(shapes))
-    masked_drive: Any = compressor.sent_as(payload)[0]
-    return np.array([*map(array_norm, _arrays(masked_drive.unmasked(payload), shapes))])
 
 
 @dataclass(frozen=True)
@@ -155,7 +142,7 @@ class PackedArrays:
         if isinstance(self.compressor, Arraywise):
             self.compressor.accumulate(out, self.payloads, weights)
             return
-        uniform = (weights == weights[:, :1]).all(axis=1) & [not _is_masked(self.compressor, p) for p in self.payloads]
+        uniform = (weights == weights[:, :1]).all(axis=1)
         if uniform.any():  # these need no decoding
             self.compressor.accumulate(out, list(compress(self.payloads, uniform)), weights[uniform, 0].tolist())
         for payload, row in zip(compress(self.payloads, ~uniform), weights[~uniform].tolist(), strict=True):
@@ -174,7 +161,7 @@ class PackedArrays:
         counted = np.flatnonzero(weights.any(axis=1)).tolist()
         if counted and self.sums_by_array:
             q = cast("Arraywise", self.compressor)
-            stack = Stack(q.form(self.payloads[0]), [q.coded(self.payloads[i]) for i in counted])
+            stack = q.stack([self.payloads[i] for i in counted])
             sum_of = queries.FoldedSum(stack, weights[counted], dtype).of
             return [ArraySum(self.folding, array, self._dtype, partial(sum_of, array)) for array in range(len(self.shapes))]
         total = np.zeros(blocks_of(self.shapes).edges[-1], dtype)
@@ -231,7 +218,7 @@ class PackedArrays:
         ``as_summed`` leaves its quantisation noise in the rows that any of the payloads changes, as `clipped` does.
         """
         q, payload = self.compressor, self.payloads[index]
-        if self._is_coded(payload) and isinstance(q, Arraywise):
+        if isinstance(q, Arraywise) and _decodes_as_arraywise(q):
             vector = q.coded(payload)
             queries.decode_array(q.form(payload), out, vector, array, self._touched if as_summed else vector.rows, weight)
         elif len(self.shapes) == 1:
@@ -241,14 +228,9 @@ class PackedArrays:
             out[:] = self._range_readers[index](*self._edges[array : array + 2])
             out *= weight
 
-    def _is_coded(self, payload: Payload) -> bool:
-        """Whether a payload is in the `Arraywise` format, and no subclass has changed its decoding."""
-        return isinstance(q := self.compressor, Arraywise) and q.is_own(payload) and type(q).reader is Arraywise.reader
-
     @cached_property
-    def _range_readers(self) -> dict[int, Reader]:
-        others = {i: payload for i, payload in enumerate(self.payloads) if not self._is_coded(payload)}
-        return dict(zip(others, _readers(self.compressor, list(others.values()), frugal=True), strict=True))
+    def _range_readers(self) -> list[Reader]:
+        return _readers(self.compressor, self.payloads, frugal=True)
 
     @cached_property
     def _touched(self) -> Mask | None:
@@ -264,12 +246,7 @@ class PackedArrays:
             inner = q.plain or q
             rounded = inner.randomized and inner.keeps_zeros and not inner.sparse  # zero is one of its levels
             return DecodedWindows(blocks_of(self.shapes), _readers(q, payloads), factors, dtype, rounded=rounded and not strict)
-        others = [i for i, payload in enumerate(payloads) if not q.is_own(payload)]
-        readers = dict(zip(others, _readers(q, [payloads[i] for i in others]), strict=True))
-        vectors = [
-            replace(q.coded(payload), exact={}) if i in readers else q.coded(payload) for i, payload in enumerate(payloads)
-        ]
-        return Windows(q.form(payloads[0]), vectors, readers, factors, dtype)
+        return Windows(q.stack(payloads), factors, dtype)
 
 
 def _write_array(
@@ -313,8 +290,10 @@ def _write_array(
     return np.array([summed.shares(), summed.cuts()])
 
 
-def _is_masked(compressor: Compressor, payload: Payload) -> bool:
-    return compressor.sent_as(payload)[0].name == "masked-drive"
+def _decodes_as_arraywise(compressor: Arraywise) -> bool:
+    """Whether no subclass has changed the decoding."""
+    cls = type(compressor)
+    return cls.decode is Arraywise.decode and cls.decompress is Arraywise.decompress
 
 
 def _values(compressor: Compressor, payload: Payload) -> Floats:

@@ -177,22 +177,19 @@ class Drive(ScaledBlocks):
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
         """Add weighted, scaled signs straight from the bits in the rotated basis, and rotate back once."""
-        if payloads:
-            for part, summed in self.sums(payloads, weights, out.numpy().dtype):
-                out[part] += torch.from_numpy(summed)
-
-    def sums(
-        self, payloads: Sequence[Payload], weights: Sequence[float], dtype: npt.DTypeLike
-    ) -> Iterator[tuple[slice, Floats]]:
-        """Yield the payloads' decoded weighted sum slice by slice, as (coordinates, values). All-zero slices may be skipped."""
+        if not payloads:
+            return
         scales = np.stack([self._scales(p) for p in payloads]) * np.array(weights, np.float64)[:, None]  # (m, blocks)
         bitmaps = [memoryview(self._codes_of(p)) for p in payloads]
         for part, blocks in self._parts(payloads[0].size):
-            if scales[:, blocks].any():
-                total: Floats = np.zeros(part.stop - part.start, dtype)
-                signs = [cast("bytes", bitmap[part.start // 8 : packed_size(part.stop)]) for bitmap in bitmaps]
-                accumulate_block_signs(total, signs, scales[:, blocks], self._sizes(total.size))
-                yield part, unrotate(total, self.seed, self.round_, first=part.start, out=total) if self.rotate else total
+            if not scales[:, blocks].any():
+                continue
+            total: Floats = np.zeros(part.stop - part.start, out.numpy().dtype)
+            signs = [cast("bytes", bitmap[part.start // 8 : packed_size(part.stop)]) for bitmap in bitmaps]
+            accumulate_block_signs(total, signs, scales[:, blocks], self._sizes(total.size))
+            if self.rotate:
+                unrotate(total, self.seed, self.round_, first=part.start, out=total)
+            out[part] += torch.from_numpy(total)
 
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None

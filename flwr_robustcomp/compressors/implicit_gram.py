@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Sequence
-from typing import cast
 
 import numpy as np
 import torch
@@ -23,7 +22,7 @@ from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.ops.hadamard import unrotate
-from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots
+from flwr_robustcomp.compressors.ops.signs import sign_dots
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.kernels.library import Pinned, address, addresses, kernel
 
@@ -48,8 +47,8 @@ class ImplicitGram:
         self._known: list[tuple[Doubles, Doubles]] = []
 
     @functools.cached_property
-    def _spans(self) -> list[_Span]:
-        return [_Span(q, payloads) for q, payloads in self._parts]
+    def _spans(self) -> list[_Payloads | _Planes]:
+        return [_span(q, payloads) for q, payloads in self._parts]
 
     def cross(self, weights: Doubles) -> Doubles:
         """Return each update's inner product with the weighted sum of the others. Answers are kept for later stages."""
@@ -71,131 +70,103 @@ class ImplicitGram:
         return np.asarray(sum(self._gram(q, [payloads[i] for i in indices]) for q, payloads in self._parts))
 
     def _gram(self, q: Compressor, payloads: Sequence[Payload]) -> Doubles:
-        if self._rng is None or not _can_sample(q, payloads):
-            return q.inner_products(payloads, None)
-        codec = cast("Arraywise", q)
-        return _estimated_gram(Stack(codec.form(payloads[0]), [*map(codec.coded, payloads)]), self._rng)
-
-
-def _can_sample(q: Compressor, payloads: Sequence[Payload]) -> bool:
-    """Whether these payloads are all of `Arraywise`, and so large that a sample saves time."""
-    return type(q) is Arraywise and payloads[0].size >= _SAMPLED_FROM and all(map(q.is_own, payloads))
+        if self._rng is not None and type(q) is Arraywise and payloads[0].size >= _SAMPLED_FROM:
+            return _estimated_gram(q.stack(payloads), self._rng)
+        return q.inner_products(payloads, None)
 
 
 def rough_dots(q: Compressor, payloads: Sequence[Payload], x: torch.Tensor) -> Doubles:
     """Return ``q.dot(payloads, x)`` up to rounding, for an x of at most unit length."""
-    return _Span(q, payloads).dots(x)
+    return _span(q, payloads).dots(x)
 
 
-class _Span:
-    """The payloads of a span. Those of `Arraywise` are sorted by piece once, and read without row masks, like its norms."""
+def _span(q: Compressor, payloads: Sequence[Payload]) -> _Payloads | _Planes:
+    return _Planes(q.stack(payloads)) if type(q) is Arraywise else _Payloads(q, payloads)
+
+
+class _Payloads:
+    """The payloads of a span, which their compressor multiplies."""
 
     def __init__(self, q: Compressor, payloads: Sequence[Payload]) -> None:
         self._q = q
-        self._size = payloads[0].size
-        coded = {i: q.coded(p) for i, p in enumerate(payloads) if type(q) is Arraywise and q.is_own(p)}
-        self._others = {i: payload for i, payload in enumerate(payloads) if i not in coded}
-        self._coded = np.array(list(coded))
-        self._tails = np.array([vector.tails for vector in coded.values()])
-        self._form = None
-        self._pieces = []
-        if coded and isinstance(q, Arraywise):
-            self._form = q.form(payloads[0])
-            self._size = int(self._form.blocks.edges[-1])
-            stack = Stack(self._form, [*coded.values()])
-            self._pieces = [_Piece(stack, self._coded, piece) for piece in self._form.blocks.pieces]
+        self._payloads = payloads
 
     def dots(self, x: torch.Tensor) -> Doubles:
-        products = np.zeros(len(self._coded) + len(self._others))
-        dense = as_numpy(x)
-        if self._form:
-            dense = self._form.folding.fold(dense)
-            products[self._coded] = np.einsum("ij,j->i", self._tails, self._form.blocks.tails.gather(dense).astype(float))
-        for piece in self._pieces:
-            piece.add_dots(products, dense)
-        if self._others:
-            products[[*self._others]] = self._q.dot([*self._others.values()], x)
-        return products
+        """Return each vector's product with x."""
+        return self._q.dot(self._payloads, x)
 
     def products(self, weights: Doubles) -> Doubles:
-        total = np.zeros(self._size)
-        products = np.zeros(len(weights))
-        counted = [i for i in self._others if weights[i]]
+        """Return each vector's product with the weighted sum of all."""
+        total = torch.from_numpy(np.zeros(self._payloads[0].size))
+        counted = np.flatnonzero(weights).tolist()
         if counted:
-            self._q.accumulate(torch.from_numpy(total), [self._others[i] for i in counted], weights[counted].tolist())
-        if self._form:
-            tails = self._form.blocks.tails.gather(total) + np.einsum("i,ij->j", weights[self._coded], self._tails)
-            products[self._coded] = np.einsum("ij,j->i", self._tails, tails)
-            self._form.blocks.tails.scatter(total, tails)
+            self._q.accumulate(total, [self._payloads[i] for i in counted], weights[counted].tolist())
+        return self.dots(total)
+
+
+class _Planes:
+    """Like `_Payloads`, for `Arraywise`. They are sorted by piece once, and read without row masks, like their norms."""
+
+    def __init__(self, stack: Stack) -> None:
+        self._form = stack.form
+        self._tails = stack.tails
+        self._pieces = [_Piece(stack, piece) for piece in stack.form.blocks.pieces]
+
+    def dots(self, x: torch.Tensor) -> Doubles:
+        folded = self._form.folding.fold(as_numpy(x))
+        products = np.einsum("ij,j->i", self._tails, self._form.blocks.tails.gather(folded).astype(float))
         for piece in self._pieces:
-            piece.add_products(products, total, weights, alone=not self._others)
-        if self._others:
-            products[[*self._others]] = self._q.dot([*self._others.values()], torch.from_numpy(total))
-        return products
+            piece.add_dots(products, folded)
+        return np.asarray(products)
+
+    def products(self, weights: Doubles) -> Doubles:
+        products = np.einsum("ij,j->i", self._tails, np.einsum("i,ij->j", weights, self._tails))
+        for piece in self._pieces:
+            piece.add_products(products, weights)
+        return np.asarray(products)
 
 
 class _Piece:
     """A slice of one array, in the vectors that have quantised it and in those that send it exactly."""
 
-    def __init__(self, stack: Stack, indices: Integers, piece: Piece) -> None:
+    def __init__(self, stack: Stack, piece: Piece) -> None:
         self._form = stack.form
         self._piece = piece
-        self._exact = {int(indices[row]): values for row, values in stack.exact(piece).items()}
-        quantised = stack.quantised(piece)
-        self._signs = None if quantised is None else _Signs(quantised, indices)
+        self._exact = stack.exact(piece)
+        self._quantised = stack.quantised(piece)
 
     def add_dots(self, products: Doubles, x: Floats) -> None:
         """Add each vector's product with x in this slice."""
         part = x[self._piece.coordinates]
-        if self._signs is not None:
-            self._signs.add_dots(products, self._form.rotate(part.astype(np.float32, copy=False), self._piece))
+        if self._quantised is not None:
+            _add_rounded_dots(products, self._quantised, self._form.rotate(part.astype(np.float32, copy=False), self._piece))
         self._add_exact(products, part)
 
-    def add_products(self, products: Doubles, total: Doubles, weights: Doubles, *, alone: bool) -> None:
-        """Complete the weighted sum in this slice, and add each vector's product with it.
-
-        ``total`` has the sum of the vectors in other forms, and receives the whole sum unless these vectors are ``alone``.
-        """
+    def add_products(self, products: Doubles, weights: Doubles) -> None:
+        """Add each vector's product with the weighted sum in this slice."""
         form = self._form
         piece = self._piece
-        part = total[self._piece.coordinates]
+        total = np.zeros(piece.size if self._exact else 0)
         for i, values in self._exact.items():
-            part += weights[i] * values
-        if self._signs is not None:
-            mixed = self._exact or not alone
-            if mixed:
-                rotated = form.rotate(part.astype(np.float32), piece)
-            else:
-                rotated = np.zeros(piece.size, np.float32)
-            self._signs.add_products(products, rotated, weights)
-            if mixed:
-                part[:] = unrotate(rotated, form.seed, form.round_, first=piece.first_sign)
-        self._add_exact(products, part)
+            total += weights[i] * values
+        if self._quantised is not None:
+            rotated = form.rotate(total.astype(np.float32), piece) if self._exact else np.zeros(piece.size, np.float32)
+            self._quantised.add_to(rotated, weights)
+            _add_rounded_dots(products, self._quantised, rotated)
+            if self._exact:
+                total[:] = unrotate(rotated, form.seed, form.round_, first=piece.first_sign)
+        self._add_exact(products, total)
 
     def _add_exact(self, products: Doubles, part: Floats) -> None:
         for i, values in self._exact.items():
             products[i] += np.einsum("j,j", values, part, dtype=float)
 
 
-class _Signs:
-    """Quantised blocks in their rotated basis. ``indices`` are the places of their stack's vectors among all updates."""
-
-    def __init__(self, quantised: Quantised, indices: Integers) -> None:
-        self._quantised = quantised
-        self._owners = np.repeat(indices[quantised.rows], quantised.bits)
-
-    def add_products(self, products: Doubles, rotated: Floats, weights: Doubles) -> None:
-        """Add the vectors' weighted sum to ``rotated``, and each vector's product with the result to ``products``."""
-        quantised = self._quantised
-        scales = quantised.plane_scales() * weights[self._owners, None]
-        accumulate_block_signs(rotated, quantised.bitmaps, scales, quantised.sizes)
-        self.add_dots(products, rotated)
-
-    def add_dots(self, products: Doubles, rotated: Floats) -> None:
-        """Add each vector's product with a rotated vector."""
-        quantised = self._quantised
-        dots = rounded_dots(quantised.bitmaps, rotated, np.array(quantised.sizes, np.int64))
-        products += np.bincount(self._owners, (quantised.plane_scales() * dots).sum(axis=1), len(products))
+def _add_rounded_dots(products: Doubles, quantised: Quantised, rotated: Floats) -> None:
+    """Add each quantised vector's product with a rotated vector."""
+    dots = rounded_dots(quantised.bitmaps, rotated, np.array(quantised.sizes, np.int64))
+    owners = np.repeat(quantised.rows, quantised.bits)
+    products += np.bincount(owners, (quantised.plane_scales() * dots).sum(axis=1), len(products))
 
 
 def rounded_dots(bitmaps: Sequence[bytes], x: Floats, sizes: Integers) -> Doubles:

@@ -38,38 +38,7 @@ from flwr_robustcomp.errors import WireError, require
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["AsValues", "NonZeros", "OneSupport", "after_signs", "joined", "mixed_products", "signs_among_zeros"]
-
-
-class AsValues(Composed, ShapeAware):
-    """Base class of the zero-preserving wrappers, which inherit the guarantees of their inner compressor ``values``."""
-
-    shapes: tuple[Shape, ...]
-
-    @property
-    def unbiased(self) -> bool:
-        """Whether the inner compressor is unbiased."""
-        return self.values.unbiased
-
-    def for_round(self, round_: int) -> Self:
-        """Return this wrapper with its inner compressor set to the given round."""
-        return self._with("values", self.values.for_round(round_))
-
-    def for_shapes(self, shapes: Sequence[Sequence[int]]) -> Self:
-        """Return this wrapper for a concatenation of arrays with these shapes."""
-        return self._with("shapes", tuple(map(tuple, shapes)))
-
-    def delta(self, d: int) -> float | None:
-        """Return the inner compressor's contraction factor for d entries, or None if it has none. Wrapping preserves it."""
-        return self.values.delta(d)
-
-    def omega(self, d: int) -> float | None:
-        """Return the inner compressor's variance factor for d entries, or None if unknown. Wrapping preserves it."""
-        return self.values.omega(d)
-
-    def check_size(self, d: int) -> None:
-        """Raise ValueError if d coordinates are too few for the inner compressor."""
-        self.values.check_size(d)
+__all__ = ["NonZeros", "OneSupport", "after_signs", "joined", "mixed_products", "signs_among_zeros"]
 
 
 @dataclass(frozen=True)
@@ -162,12 +131,11 @@ _Group = tuple[list[int], npt.NDArray[np.bool_] | None, Compressor, list[Payload
 
 
 @dataclass(frozen=True)
-class NonZeros(AsValues):
+class NonZeros(Composed, ShapeAware):
     """Preserve exact zeros: compress only the non-zero entries with an inner compressor, and send their positions.
 
     Client mods and strategies wrap it around every compressor that would turn zeros into non-zeros (`keeping_zeros`). Otherwise
-    sign(0) = +1 would move a frozen layer, and a rotation would spread trained layers into frozen ones. `Drive` gets the faster
-    `MaskedDrive` instead. Configure ``NonZeros(Drive())`` to preserve individual zeros too, as pruning needs.
+    sign(0) = +1 would move a frozen layer, and a rotation would spread trained layers into frozen ones.
 
     Parameters
     ----------
@@ -225,6 +193,31 @@ class NonZeros(AsValues):
         q = self.values
         simple = isinstance(q, Compressor) and not q.wants_matrices and not isinstance(q, NonZeros)
         require(simple, "values", q, allowed)
+
+    @property
+    def unbiased(self) -> bool:
+        """Whether the inner compressor is unbiased."""
+        return self.values.unbiased
+
+    def for_round(self, round_: int) -> Self:
+        """Return this wrapper with its inner compressor set to the given round."""
+        return self._with("values", self.values.for_round(round_))
+
+    def for_shapes(self, shapes: Sequence[Sequence[int]]) -> Self:
+        """Return this wrapper for a concatenation of arrays with these shapes."""
+        return self._with("shapes", tuple(map(tuple, shapes)))
+
+    def delta(self, d: int) -> float | None:
+        """Return the inner compressor's contraction factor for d entries, or None if it has none. Wrapping preserves it."""
+        return self.values.delta(d)
+
+    def omega(self, d: int) -> float | None:
+        """Return the inner compressor's variance factor for d entries, or None if unknown. Wrapping preserves it."""
+        return self.values.omega(d)
+
+    def check_size(self, d: int) -> None:
+        """Raise ValueError if d coordinates are too few for the inner compressor."""
+        self.values.check_size(d)
 
     # -- wire identity ----------------------------------------------------------------------------------------------------
 

@@ -18,5 +18,5 @@ def test_no_input_is_anything_but_refused_or_canonical() -> None:
 @pytest.mark.slow
 def test_every_compressor_is_fuzzed_with_something_that_it_accepts() -> None:
     known = subjects(1)
-    assert {subject.compressor.name for subject in known} == {*CATALOGUE, "masked-drive"}
+    assert {subject.compressor.name for subject in known} == set(CATALOGUE)
     assert all(subject.judge(data) is None for subject in known for data in subject.honest)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar, Literal, Self, cast
 
@@ -25,11 +25,13 @@ from flwr_robustcomp.compressors.arraywise.folding import (
     most_folds_of,
 )
 from flwr_robustcomp.compressors.arraywise.form import (
+    FOLDED_MARK,
     QUIET,
     STEPS,
     Coded,
     Form,
     exact_numbers,
+    is_folded,
     read_subspace,
     subspace_size,
     worst_error,
@@ -38,7 +40,6 @@ from flwr_robustcomp.compressors.base import Compressor, Scalars, ShapeAware
 from flwr_robustcomp.compressors.coding.bits import packed_size
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy, in_dtype
-from flwr_robustcomp.compressors.ops.columns import Reader
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_name
 from flwr_robustcomp.errors import WireError, require
@@ -46,15 +47,8 @@ from flwr_robustcomp.errors import WireError, require
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from flwr_robustcomp.compressors.masked_drive import MaskedDrive
-
 __all__ = ["Arraywise", "check_bits"]
 
-_FIELDS = 6
-"""Number of scalars in an `Arraywise` header. A received payload with fewer is in the `Drive` format instead."""
-
-_FOLDED_MARK = 255
-"""The mark in a folded payload's header, in the place of its bits, which are `_FOLDED_PLANES`."""
 
 _FOLDED_PLANES = 2
 """One plane and half the folds would be about as noisy. But two keep the cosines that the defence is made for."""
@@ -93,8 +87,6 @@ class Arraywise(ShapeAware):
     Quantisation error spreads over a block, so a reply also carries a mask of the rows that it updates ("touches"). A sum is
     masked by the union of these masks. Norms and inner products are computed before masking, which can only shorten a vector. A
     row counts as untouched if its norm is under a hundredth of the row norms in the surrounding 4,096 entries.
-
-    A server with this compressor also accepts `Drive`, which clients send unless the server announces this format.
 
     Arrays of up to 1,024 entries are always sent exactly. Mods and the downlink add others, such as variances
     (`packing.exact`), but not if this compressor is the ``values`` of another.
@@ -174,14 +166,13 @@ class Arraywise(ShapeAware):
     @classmethod
     def from_payload(cls, scalars: Scalars, body: bytes, inner: Sequence[type[Compressor]]) -> Self:
         """Reconstruct the compressor that wrote a payload, including the set of arrays that it sent unquantised."""
-        subspace = _subspace_in(scalars, body)
-        exact = exact_numbers(int(scalars[4]), body, subspace_size(subspace)).tolist()
-        return super().from_payload(scalars, body, inner).within(subspace).with_exact(exact)
+        sender = super().from_payload(scalars, body, inner)
+        return sender.within(read_subspace(scalars, body)).with_exact(exact_numbers(scalars, body))
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
         """Reconstruct the compressor from the seed, round and bit width in a header."""
-        planes = _FOLDED_PLANES if _is_folded(scalars) else int(scalars[2])
+        planes = _FOLDED_PLANES if is_folded(scalars) else int(scalars[2])
         return cls(bits=planes, seed=int(scalars[0])).for_round(int(scalars[1]))
 
     @property
@@ -281,25 +272,24 @@ class Arraywise(ShapeAware):
     def subspace_of(self, payload: Payload) -> Subspace:
         """Return the subspace in which a payload lies."""
         if "subspace" not in payload.notes:
-            payload.notes["subspace"] = Subspace() if _is_drive(payload) else _subspace_in(payload.scalars, payload.body)
+            payload.notes["subspace"] = read_subspace(payload.scalars, payload.body)
         return cast("Subspace", payload.notes["subspace"])
 
     def moved(self, payload: Payload, subspace: Subspace) -> Payload:
         """Repack a payload in another subspace. An array gets the gain if it is folded for the first time."""
         source = self.form(payload)
         target = self._form(payload.shape, source.dtype, subspace)
-        if self.is_own(payload) and target.folding.overlaps(source.folding).min() == 1:  # only the header differs
-            return Payload(payload.shape, payload.dtype, *self._write(target, self.coded(payload)))
+        if target.folding.overlaps(source.folding).min() == 1:  # only the header differs
+            return Payload(payload.shape, payload.dtype, *target.write(self.coded(payload)))
         return self.repack(as_numpy(self.decode(payload)), payload, subspace)
 
     def repack(self, x: Floats, source: Payload, subspace: Subspace) -> Payload:
         """Like `moved`, for a multiple x of what a payload of any round has decoded to."""
         target = self._form(source.shape, dtype_name(source.dtype), subspace)
-        exact = set(subspace.unfolded)
-        if self.is_own(source):
-            exact.update(self.coded(source).exact.keys() - target.folding.arrays)
+        exact = set(subspace.unfolded) | (self.coded(source).exact.keys() - target.folding.arrays)
         unbiased = set(target.folding.arrays).difference(self.form(source).folding.arrays)
-        return Payload(source.shape, source.dtype, *self._serialise(target, np.nan_to_num(x), exact, unbiased))
+        coded = target.encode(target.fold(np.nan_to_num(x), unbiased), exact, least_error=self.least_error)
+        return Payload(source.shape, source.dtype, *target.write(coded))
 
     def _asked(self, shapes: Sequence[Sequence[int]]) -> Subspace:
         """Return the round's subspace for an update without exact arrays. An offer for another model folds nothing."""
@@ -315,27 +305,6 @@ class Arraywise(ShapeAware):
             by_array = (1,) * len(shapes)
         return Subspace(self.folds, self.phase, by_array=by_array)
 
-    def _subspace_for(self, shapes: tuple[tuple[int, ...], ...], has_moved: Callable[[int], bool]) -> Subspace:
-        """Return the round's subspace, with the whole of each large array that has moved and must be sent exactly."""
-        asked = self._asked(shapes)
-        if self.subspace is not None or self.folds == 1:
-            return asked
-        unfolded = [i for i in Folding(shapes, self.seed, asked).arrays if i in self.exact and has_moved(i)]
-        return asked._replace(unfolded=tuple(unfolded))
-
-    def _check_subspace(self, subspace: Subspace, shape: Sequence[int]) -> None:
-        shapes = self._shapes(shape)
-        without_exact = subspace._replace(unfolded=())
-        if subspace.folds > 1 and self.offered is not None:
-            asked = self._asked(shapes)
-            if without_exact not in (asked, asked._replace(phase=self.for_feedback().phase)):
-                wanted, got = ((each.folds, each.phase, each.by_array[:8]) for each in (asked, subspace))
-                raise WireError(f"(folds, phase, folds by array) must be {wanted}, as offered, got {got}")
-        if subspace.unfolded:
-            large = set(Folding(shapes, self.seed, without_exact).arrays)
-            if list(subspace.unfolded) != sorted(large.intersection(subspace.unfolded)):
-                raise WireError(f"unfolded arrays must be ascending and large, got {list(subspace.unfolded[:8])}")
-
     # -- one vector -------------------------------------------------------------------------------------------------------
 
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
@@ -345,11 +314,10 @@ class Arraywise(ShapeAware):
     def encode_values(self, x: Floats, dtype: str) -> tuple[Scalars, bytes]:
         """Encode a NumPy array in working precision as header scalars and a body. ``dtype`` names the model's dtype."""
         flat = x.reshape(-1)
-        shapes = self._shapes(x.shape)
-        edges = blocks_of(shapes).edges
-        subspace = self._subspace_for(shapes, lambda array: bool(flat[edges[array] : edges[array + 1]].any()))
-        form = self._form(x.shape, dtype, subspace)
-        return self._serialise(form, flat, self.exact, unbiased=form.folding.arrays if self._has_gain else ())
+        edges = blocks_of(self._shapes(x.shape)).edges
+        form = self._form_to_send(x.shape, dtype, lambda array: bool(flat[edges[array] : edges[array + 1]].any()))
+        folded = form.fold(flat, unbiased=form.folding.arrays if self._has_gain else ())
+        return form.write(form.encode(folded, self.exact, least_error=self.least_error))
 
     def encode_in_groups(
         self, read: Callable[[range], Floats], moved: Container[int], dtype: str, sent: Callable[[Floats], None] | None = None
@@ -359,44 +327,46 @@ class Arraywise(ShapeAware):
         ``read`` returns some consecutive arrays as one vector, and is called once for each. Those that have not ``moved`` are
         zero. After each call, ``sent`` gets what those arrays decode to, in a vector that it may overwrite.
         """
-        form = self._form((_total_size(self.shapes),), dtype, self._subspace_for(self.shapes, moved.__contains__))
+        form = self._form_to_send((_total_size(self.shapes),), dtype, moved.__contains__)
         unbiased = form.folding.arrays if self._has_gain else ()
         show = None if sent is None else lambda part, coded: sent(queries.decode(part, coded))
-        return self._write(form, form.encode_in_groups(read, self.exact, unbiased, least_error=self.least_error, show=show))
-
-    def _serialise(self, form: Form, x: Floats, exact: Collection[int], unbiased: Collection[int]) -> tuple[Scalars, bytes]:
-        return self._write(form, form.encode(form.fold(x, unbiased), exact, least_error=self.least_error))
-
-    def _write(self, form: Form, coded: Coded) -> tuple[Scalars, bytes]:
-        *lengths, body = form.write(coded)
-        return (*self._parameters(len(form.folding.shapes), folded=form.folding.subspace.folds > 1), *lengths), body
+        return form.write(form.encode_in_groups(read, self.exact, unbiased, least_error=self.least_error, show=show))
 
     def decode_values(self, scalars: Scalars, body: bytes, shape: tuple[int, ...], dtype: str) -> Floats:
         """Validate and decode a header and body into a NumPy array. A half-precision ``dtype`` is decoded as float32."""
-        self._check_header(scalars, shape)
-        subspace = _subspace_in(scalars, body)
-        self._check_subspace(subspace, shape)
-        form = self._form(shape, dtype, subspace)
-        return queries.decode(form, _finite(form.read(int(scalars[4]), int(scalars[5]), body))).reshape(shape)
+        self._check_parameters(scalars, body, shape)
+        form = self._form(shape, dtype, read_subspace(scalars, body))
+        return queries.decode(form, _finite(form.read(scalars, body))).reshape(shape)
 
     def check(self, payload: Payload) -> None:
         """Validate the header, that every field is canonically encoded, and that the entries and the norm are finite."""
-        if _is_drive(payload):
-            self._drive.check(payload)
-            return
-        self._check_header(payload.scalars, payload.shape)
-        self._check_subspace(self.subspace_of(payload), payload.shape)
+        self._check_parameters(payload.scalars, payload.body, payload.shape)
         _finite(self.coded(payload))
 
-    def _check_header(self, scalars: Scalars, shape: Sequence[int]) -> None:
-        wanted = self._parameters(len(self._shapes(shape)), folded=self.folds > 1 and _is_folded(scalars))
-        if scalars[:4] != wanted:
-            raise WireError(f"(seed, round, bits, arrays) must be {wanted}, as configured, got {scalars[:4]}")
+    def _check_parameters(self, scalars: Scalars, body: bytes, shape: Sequence[int]) -> None:
+        """Raise `WireError` unless a payload's header and subspace are as configured and offered."""
+        shapes = self._shapes(shape)
+        bits = FOLDED_MARK if self.folds > 1 and is_folded(scalars) else self.planes
+        configured = (self.seed, self.round_, bits, len(shapes))
+        if scalars[:4] != configured:
+            raise WireError(f"(seed, round, bits, arrays) must be {configured}, as configured, got {scalars[:4]}")
+
+        subspace = read_subspace(scalars, body)
+        if subspace.folds == 1:
+            return
+        without_exact = subspace._replace(unfolded=())
+        if self.offered is not None:
+            asked = self._asked(shapes)
+            if without_exact not in (asked, asked._replace(phase=self.for_feedback().phase)):
+                wanted, got = ((each.folds, each.phase, each.by_array[:8]) for each in (asked, subspace))
+                raise WireError(f"(folds, phase, folds by array) must be {wanted}, as offered, got {got}")
+        if subspace.unfolded:
+            large = set(Folding(shapes, self.seed, without_exact).arrays)
+            if list(subspace.unfolded) != sorted(large.intersection(subspace.unfolded)):
+                raise WireError(f"unfolded arrays must be ascending and large, got {list(subspace.unfolded[:8])}")
 
     def decode(self, payload: Payload) -> Tensor:
         """Return Q(x) as a flat vector, bit-identical on every machine."""
-        if _is_drive(payload):
-            return self._drive.decode(payload)
         return in_dtype(torch.from_numpy(queries.decode(self.form(payload), self.coded(payload))), payload.dtype)
 
     def decompress_rows(self, payloads: Sequence[Payload]) -> Tensor:
@@ -409,20 +379,12 @@ class Arraywise(ShapeAware):
             row[:] = queries.decode(form, self.coded(payload), row[: form.blocks.edges[-1]])
         return in_dtype(torch.from_numpy(rows), dtype)
 
-    def reader(self, payload: Payload) -> Reader | None:
-        """Return a coordinate-range decoder if the payload is in the fallback `Drive` format; else None (use `Windows`)."""
-        return self._drive.reader(payload) if _is_drive(payload) else None
-
     def exact_entries(self, payload: Payload, array: int) -> Floats | None:
         """Return the exact entries of the array at this index; None if it was quantised."""
-        if _is_drive(payload):
-            return None
         return queries.exact_entries(self.form(payload), self.coded(payload), array)
 
     def norm(self, payload: Payload, order: float = 2) -> float:
         """Return the norm of the decoded vector. The l2 norm comes from the stored block norms, without decoding."""
-        if _is_drive(payload):
-            return self._drive.norm(payload, order)
         coded = self.coded(payload)
         if order == 2:
             return coded.norm
@@ -437,86 +399,54 @@ class Arraywise(ShapeAware):
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float] | Doubles) -> None:
         """Add the weighted sum to ``out``. ``weights`` has shape (m,), or (m, arrays) to weight each array separately."""
         factors = np.asarray(weights, np.float64)
-        groups, drive = self._by_form(payloads)
-        with np.errstate(over="ignore", invalid="ignore"):  # a strategy refuses a step that is not finite
-            for group in (*groups, *([i] for i in drive if factors.ndim == 2)):
-                counted = [i for i in group if factors[i].any()]
-                if counted:
-                    vectors = [self.coded(payloads[i]) for i in counted]
-                    queries.accumulate(self.form(payloads[group[0]]), out.numpy(), vectors, factors[counted])
-        if drive and factors.ndim == 1:
-            self._drive.accumulate(out, [payloads[i] for i in drive], factors[drive].tolist())
+        for group in self._by_subspace(payloads):
+            counted = [i for i in group if factors[i].any()]
+            if counted:
+                with np.errstate(over="ignore", invalid="ignore"):  # a strategy refuses a step that is not finite
+                    queries.accumulate(self.stack([payloads[i] for i in counted]), out.numpy(), factors[counted])
 
     def inner_products(self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None) -> Doubles:
-        """Return the Gram matrix, computed from the quantised bits. Payloads in the fallback `Drive` format may be decoded.
+        """Return the Gram matrix, computed from the quantised bits. Payloads of different subspaces are decoded.
 
         ``chosen``, if given, indexes runs of 64 coordinates, from which the matrix is estimated.
         """
-        groups, drive = self._by_form(payloads)
-        if len(groups) > 1:
+        if not self.have_one_form(payloads):
             return super().inner_products(payloads, chosen)
-        products = np.zeros((len(payloads), len(payloads)))
-        if drive:
-            products[np.ix_(drive, drive)] = self._drive.inner_products([payloads[i] for i in drive], chosen)
-        for current in groups:
-            form = self.form(payloads[current[0]])
-            vectors = [self.coded(payloads[i]) for i in current]
-            products[np.ix_(current, current)] = queries.gram(form, vectors, chosen)
-            for i in drive:
-                products[i, current] = products[current, i] = queries.dots(form, vectors, self._drive.unmasked(payloads[i]))
-        return products
+        return queries.gram(self.stack(payloads), chosen)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> Doubles:
         """Return each payload's inner product with x, computed from the quantised bits without decoding."""
-        groups, drive = self._by_form(payloads)
+        dense = as_numpy(x.detach().cpu().reshape(-1).contiguous())
         products = np.zeros(len(payloads))
-        if drive:
-            products[drive] = self._drive.dot([payloads[i] for i in drive], x)
-        for group in groups:
-            dense = as_numpy(x.detach().cpu().reshape(-1).contiguous())
-            products[group] = queries.dots(self.form(payloads[group[0]]), [self.coded(payloads[i]) for i in group], dense)
+        for group in self._by_subspace(payloads):
+            products[group] = queries.dots(self.stack([payloads[i] for i in group]), dense)
         return products
 
     # -- forms ------------------------------------------------------------------------------------------------------------
 
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
-        """The formats of a client that has missed the offer: the variants of `Drive` and, below one bit, two bits."""
-        unfolded = [self.folded(1)] if self.folds > 1 else []
-        return (*unfolded, *self._drive.other_forms, self._drive)
-
-    def adopted(self, payload: Payload) -> Payload:
-        """Return a payload that came in one of the `other_forms` as it is."""
-        return payload
+        """Below one bit, the unfolded format at two bits, which a client sends if it has missed the offer."""
+        return (self.folded(1),) if self.folds > 1 else ()
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
         """Return the compressor whose wire format the payload uses, and the unchanged payload."""
-        if _is_drive(payload):
-            return self._drive.sent_as(payload)
-        if _is_folded(payload.scalars) == (self.folds > 1):
+        if is_folded(payload.scalars) == (self.folds > 1):
             return self, payload
-        return self.folded(MOST_FOLDS if _is_folded(payload.scalars) else 1), payload
-
-    @property
-    def _drive(self) -> MaskedDrive:
-        return _drive_reader(self.round_, self.shapes)
-
-    def is_own(self, payload: Payload) -> bool:
-        """Whether the payload is in the `Arraywise` format rather than a fallback `Drive` format."""
-        return not _is_drive(payload)
+        return self.folded(MOST_FOLDS if is_folded(payload.scalars) else 1), payload
 
     def coded(self, payload: Payload) -> Coded:
-        """Parse a payload into its fields, cached. A fallback `Drive` payload is decoded into unquantised arrays, uncached."""
-        if _is_drive(payload):  # the dense arrays are too large to cache
-            return self.form(payload).encode(as_numpy(self.decode(payload)), range(len(self._shapes(payload.shape))))
+        """Parse a payload into its fields, cached."""
         if "coded" not in payload.notes:
-            payload.notes["coded"] = self.form(payload).read(int(payload.scalars[4]), int(payload.scalars[5]), payload.body)
+            payload.notes["coded"] = self.form(payload).read(payload.scalars, payload.body)
         return cast("Coded", payload.notes["coded"])
 
-    def form(self, like: Payload | Tensor) -> Form:
+    def stack(self, payloads: Sequence[Payload]) -> queries.Stack:
+        """Parse payloads that `have_one_form`, to be read together."""
+        return queries.Stack(self.form(payloads[0]), [*map(self.coded, payloads)])
+
+    def form(self, like: Payload) -> Form:
         """Return this round's encoder and parser (`Form`) for vectors with the shape, dtype and subspace of ``like``."""
-        if not isinstance(like, Payload):
-            return self._form(like.shape, dtype_name(like.dtype), Subspace())
         # To look a form up takes time in the number of arrays, and some callers ask once for each array.
         reader, form = cast("tuple[Arraywise | None, Form]", like.notes.get("form", (None, None)))
         if reader is not self:
@@ -524,30 +454,29 @@ class Arraywise(ShapeAware):
             like.notes["form"] = self, form
         return form
 
+    def _form_to_send(self, shape: Sequence[int], dtype: str, has_moved: Callable[[int], bool]) -> Form:
+        """Return the round's form, with the whole of each large array that has moved and must be sent exactly."""
+        subspace = self._asked(self._shapes(shape))
+        if self.subspace is None and self.folds > 1:
+            large = Folding(self._shapes(shape), self.seed, subspace).arrays
+            subspace = subspace._replace(unfolded=tuple(i for i in large if i in self.exact and has_moved(i)))
+        return self._form(shape, dtype, subspace)
+
     def _form(self, shape: Sequence[int], dtype: str, subspace: Subspace) -> Form:
         return _form_of(self._shapes(shape), subspace, dtype, self.planes, self.seed, self.round_)
 
     def have_one_form(self, payloads: Sequence[Payload]) -> bool:
-        """Whether all payloads are in this format, and in one subspace."""
-        groups, drive = self._by_form(payloads)
-        return len(groups) == 1 and not drive
+        """Whether there are payloads, and all lie in one subspace."""
+        return len(self._by_subspace(payloads)) == 1
 
-    def _by_form(self, payloads: Sequence[Payload]) -> tuple[list[list[int]], list[int]]:
-        """Return the indices of the `Arraywise` payloads, grouped by subspace, and those of the fallback `Drive` payloads."""
+    def _by_subspace(self, payloads: Sequence[Payload]) -> list[list[int]]:
         groups: dict[Subspace, list[int]] = {}
-        drive = []
         for i, payload in enumerate(payloads):
-            if _is_drive(payload):
-                drive.append(i)
-            else:
-                groups.setdefault(self.subspace_of(payload), []).append(i)
-        return [*groups.values()], drive
+            groups.setdefault(self.subspace_of(payload), []).append(i)
+        return [*groups.values()]
 
     def _shapes(self, shape: Sequence[int]) -> tuple[tuple[int, ...], ...]:
         return self.shapes if tuple(shape) == (_total_size(self.shapes),) else (tuple(shape),)
-
-    def _parameters(self, arrays: int, *, folded: bool) -> Scalars:
-        return self.seed, self.round_, _FOLDED_MARK if folded else self.planes, arrays
 
 
 @functools.lru_cache(maxsize=256)
@@ -560,28 +489,8 @@ def _total_size(shapes: tuple[tuple[int, ...], ...]) -> int:
     return sum(map(math.prod, shapes))
 
 
-@functools.lru_cache(maxsize=4)
-def _drive_reader(round_: int, shapes: tuple[tuple[int, ...], ...]) -> MaskedDrive:
-    from flwr_robustcomp.compressors.drive import Drive  # noqa: PLC0415 - only for a reply in another form
-    from flwr_robustcomp.compressors.masked_drive import MaskedDrive  # noqa: PLC0415
-
-    return MaskedDrive(Drive().for_round(round_), shapes, either_scale=True)
-
-
 def _finite(coded: Coded) -> Coded:
     with np.errstate(invalid="ignore"):
         if not math.isfinite(coded.norm * coded.norm):
             raise WireError("an entry is NaN or infinite, or the norm overflows")
     return coded
-
-
-def _is_drive(payload: Payload) -> bool:
-    return len(payload.scalars) < _FIELDS
-
-
-def _is_folded(scalars: Scalars) -> bool:
-    return scalars[2] == _FOLDED_MARK
-
-
-def _subspace_in(scalars: Scalars, body: bytes) -> Subspace:
-    return read_subspace(body, int(scalars[3])) if _is_folded(scalars) else Subspace()

@@ -27,18 +27,21 @@ import numpy.typing as npt
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece, blocks_of
 from flwr_robustcomp.compressors.arraywise.folding import MOST_FOLDS, Folding, Subspace
+from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask, read_mask, write_mask
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes, rotate, runs_of_blocks
 from flwr_robustcomp.compressors.ops.norms import array_norm, magnitudes, squares, total, wide_squares
 from flwr_robustcomp.errors import WireError, require
 
 __all__ = [
+    "FOLDED_MARK",
     "QUIET",
     "STEPS",
     "Coded",
     "Form",
     "Planes",
     "exact_numbers",
+    "is_folded",
     "level_norms",
     "quantise",
     "read_subspace",
@@ -143,6 +146,9 @@ def worst_error(bits: int) -> float:
 
 
 # -- the wire format -----------------------------------------------------------------------------------------------------------
+
+FOLDED_MARK = 255
+"""The mark in a folded payload's header, in the place of its bits."""
 
 QUIET = 1e-4
 """A row of an update is sent as zero if its mean square is below this fraction of its neighbouring rows'."""
@@ -343,8 +349,14 @@ class Form:
             norms.append(lengths.astype(np.float32))
         return np.concatenate(norms), np.concatenate(planes, axis=1)
 
-    def write(self, coded: Coded) -> tuple[int, int, bytes]:
-        """Serialise a quantised update. Return (count of large arrays left exact, byte length of the row mask, body)."""
+    @property
+    def parameters(self) -> tuple[int, int, int, int]:
+        """The header's first fields: seed, round, bits and the number of arrays."""
+        bits = FOLDED_MARK if self.folding.subspace.folds > 1 else self.bits
+        return self.seed, self.round_, bits, len(self.folding.shapes)
+
+    def write(self, coded: Coded) -> tuple[Scalars, bytes]:
+        """Serialise a quantised update as (header scalars, body)."""
         mask, tails = b"", coded.tails
         if coded.rows is not None:
             mask = write_mask(coded.rows)
@@ -352,17 +364,12 @@ class Form:
         exact_fields = [self._narrowed(entries) for entries in (tails, *coded.exact.values())]
         fields = [*exact_fields, coded.norms.astype("<f4"), coded.planes.ravel()]
         numbers = np.array(list(coded.exact), "<u4").tobytes()
-        return (
-            len(coded.exact),
-            len(mask),
-            b"".join([_subspace_bytes(self.folding.subspace), numbers, mask, *cast("list[bytes]", fields)]),
-        )
+        body = b"".join([_subspace_bytes(self.folding.subspace), numbers, mask, *cast("list[bytes]", fields)])
+        return (*self.parameters, len(coded.exact), len(mask)), body
 
-    def read(self, exact_count: int, mask_size: int, body: bytes) -> Coded:
-        """Parse a payload body. Raise `WireError` unless it is canonically encoded.
-
-        Two header fields are needed: the count of large unquantised arrays, and the byte length of the mask of non-zero rows.
-        """
+    def read(self, scalars: Scalars, body: bytes) -> Coded:
+        """Parse a payload whose header has these `parameters`. Raise `WireError` unless it is canonically encoded."""
+        exact_count, mask_size = map(int, scalars[4:])
         blocks = self.blocks
         cursor = _Cursor(body, subspace_size(self.folding.subspace))
         numbers = cursor.take(exact_count, "<u4")
@@ -474,8 +481,16 @@ def _subspace_bytes(subspace: Subspace) -> bytes:
     return bytes([subspace.folds]) + numbers.tobytes() + bytes(subspace.by_array)
 
 
-def read_subspace(body: bytes, arrays: int) -> Subspace:
-    """Parse the start of a folded payload's body, for so many ``arrays``. Raise `WireError` if it is out of range."""
+def is_folded(scalars: Scalars) -> bool:
+    """Whether a header is that of a folded payload."""
+    return scalars[2] == FOLDED_MARK
+
+
+def read_subspace(scalars: Scalars, body: bytes) -> Subspace:
+    """Parse the subspace in which a payload lies. Raise `WireError` if it is out of range."""
+    if not is_folded(scalars):
+        return Subspace()
+    arrays = int(scalars[3])
     cursor = _Cursor(body)
     folds = cursor.take(1, "u1").item()
     phase, count = cursor.take(2, "<u4").tolist()
@@ -490,9 +505,10 @@ def read_subspace(body: bytes, arrays: int) -> Subspace:
     return Subspace(folds, phase, unfolded, tuple(by_array.tolist()))
 
 
-def exact_numbers(count: int, body: bytes, offset: int) -> npt.NDArray[np.uint32]:
-    """Return the indices of the ``count`` unquantised arrays, which are listed at an offset in a payload body."""
-    return _Cursor(body, offset).take(count, "<u4")
+def exact_numbers(scalars: Scalars, body: bytes) -> list[int]:
+    """Return the indices of the large arrays that a payload holds unquantised."""
+    cursor = _Cursor(body, subspace_size(read_subspace(scalars, body)))
+    return cast("list[int]", cursor.take(int(scalars[4]), "<u4").tolist())
 
 
 def _quiet_rows(rows: Floats) -> Mask:

@@ -119,6 +119,11 @@ class Quantised:
         powers = 2.0 ** np.arange(self.bits)
         return (self.scales[:, None] * powers[:, None]).reshape(len(self.bitmaps), -1)
 
+    def add_to(self, rotated: Floats, weights: Doubles) -> None:
+        """Add the weighted sum to a rotated vector. ``weights`` has one for each vector of the stack."""
+        scales = self.plane_scales() * np.repeat(weights[self.rows], self.bits)[:, None]
+        accumulate_block_signs(rotated, self.bitmaps, scales, self.sizes)
+
 
 class Stack:
     """The parsed payloads of m updates, to be read one piece of an array at a time."""
@@ -339,23 +344,24 @@ def array_norms(vector: Coded) -> Doubles:
     return np.sqrt(np.bincount(owners, np.square(parts, out=parts), blocks.edges.size - 1))
 
 
-def accumulate(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubles) -> None:
+def accumulate(stack: Stack, out: Floats, weights: Doubles) -> None:
     """Add the weighted sum to ``out``, with weights of shape (m,) or (m, arrays). Rows that no vector updates are unchanged."""
+    form = stack.form
     if not form.folding.arrays:
-        _accumulate_folded(form, out, vectors, weights)
+        _accumulate_folded(stack, out, weights)
         return
     total = np.zeros(form.blocks.edges[-1], out.dtype)
-    _accumulate_folded(form, total, vectors, weights)
+    _accumulate_folded(stack, total, weights)
     form.folding.add_unfolded(out, total)
 
 
-def _accumulate_folded(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubles) -> None:
-    blocks = form.blocks
+def _accumulate_folded(stack: Stack, out: Floats, weights: Doubles) -> None:
+    blocks = stack.form.blocks
+    vectors = stack.vectors
     touched = touched_rows(vectors)
     weights = np.broadcast_to(weights.reshape(len(vectors), -1), (len(vectors), blocks.edges.size - 1))
     tails = _with_tails(blocks.tails.gather(out).astype(np.float64), vectors, weights)
     blocks.tails.scatter(out, tails.astype(out.dtype))
-    stack = Stack(form, vectors)
     for piece in blocks.pieces:
         _add_piece(out[piece.coordinates], stack, weights[:, piece.array], piece, touched)
 
@@ -412,8 +418,7 @@ def _add_piece(out: Floats, stack: Stack, weights: Doubles, piece: Piece, touche
     quantised = stack.quantised(piece)
     if quantised is not None:
         total = np.zeros(piece.size, out.dtype)
-        scales = quantised.plane_scales() * np.repeat(weights[quantised.rows], form.bits)[:, None]
-        accumulate_block_signs(total, quantised.bitmaps, scales, piece.sizes)
+        quantised.add_to(total, weights)
         unrotate(total, form.seed, form.round_, first=form.first_sign(piece), out=total)
         if touched is not None:
             form.blocks.untouched_in(piece, touched).clear(total)
@@ -422,11 +427,11 @@ def _add_piece(out: Floats, stack: Stack, weights: Doubles, piece: Piece, touche
         out += float(weights[i]) * values
 
 
-def dots(form: Form, vectors: Sequence[Coded], x: Floats) -> Doubles:
+def dots(stack: Stack, x: Floats) -> Doubles:
     """Return the inner product of each of m compressed updates with the dense vector x, shape (m,)."""
+    form = stack.form
     x = form.folding.fold(x)
-    products = dense_dots((vector.tails for vector in vectors), form.blocks.tails.gather(x).astype(np.float64))
-    stack = Stack(form, vectors)
+    products = dense_dots((vector.tails for vector in stack.vectors), form.blocks.tails.gather(x).astype(np.float64))
     for piece in form.blocks.pieces:
         quantised = stack.quantised(piece)
         if quantised is not None:
@@ -437,15 +442,15 @@ def dots(form: Form, vectors: Sequence[Coded], x: Floats) -> Doubles:
     return products
 
 
-def gram(form: Form, vectors: Sequence[Coded], chosen: npt.NDArray[np.intp] | None = None) -> Doubles:
+def gram(stack: Stack, chosen: npt.NDArray[np.intp] | None = None) -> Doubles:
     """Return the Gram matrix of parsed `Arraywise` updates.
 
     ``chosen``, if given, indexes runs of 64 coordinates. Products of quantised arrays are then estimated from these runs alone.
     Folded updates are a sketch already, and are read whole.
     """
-    if form.folding.arrays:
+    if stack.form.folding.arrays:
         chosen = None
-    return gram_of_pieces(Stack(form, vectors), form.blocks.pieces, chosen)
+    return gram_of_pieces(stack, stack.form.blocks.pieces, chosen)
 
 
 def gram_of_pieces(stack: Stack, pieces: Sequence[Piece], chosen: npt.NDArray[np.intp] | None = None) -> Doubles:

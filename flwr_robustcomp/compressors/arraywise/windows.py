@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
 
 from flwr_robustcomp.compressors.arraywise.blocks import Blocks, Piece
-from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.arraywise.queries import Products, Stack, Unpacker, Witnesses
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask
 from flwr_robustcomp.compressors.ops.clipping import PackedBlocks
@@ -57,22 +56,12 @@ class Window(NamedTuple):
 class Windows:
     """Decodes m `Arraywise` updates side by side, one coordinate range (window) at a time. Thread-safe.
 
-    ``vectors`` are the parsed updates, and ``factors`` (m, arrays) scales their arrays. ``readers`` maps the index of each
-    update in another format to its decoder; ``vectors`` then supplies only its row mask and its entries outside rotation
-    blocks.
+    ``factors`` (m, arrays) scales the arrays of the updates in the ``stack``.
     """
 
-    def __init__(
-        self,
-        form: Form,
-        vectors: Sequence[Coded],
-        readers: Mapping[int, Reader],
-        factors: Doubles,
-        dtype: np.dtype[np.floating],
-    ) -> None:
-        self._stack = Stack(form, vectors)
-        self._blocks = form.blocks
-        self._readers = readers
+    def __init__(self, stack: Stack, factors: Doubles, dtype: np.dtype[np.floating]) -> None:
+        self._stack = stack
+        self._blocks = stack.form.blocks
         self._factors = factors
         self._dtype = dtype
 
@@ -116,7 +105,7 @@ class Windows:
         m, width = room.shape
         first = piece.coordinates.start
         unpacker = self._unpacker(piece)
-        only_quantised = not self._readers and not self._stack.exact(piece)
+        only_quantised = not self._stack.exact(piece)
         touched_rows, common_rows = self._row_masks
         touched = _inside(self._blocks, piece, touched_rows)
         rare = _filled(piece.size, value=False) if common_rows is None else ~_inside(self._blocks, piece, common_rows)
@@ -145,13 +134,10 @@ class Windows:
             out[i] = values
 
     def _unquantised(self, piece: Piece, start: int, stop: int) -> Iterator[tuple[int, Floats]]:
-        """Yield the index and the scaled values in a range of a piece, for each update that is exact there or has a reader."""
-        first = piece.coordinates.start
+        """Yield the index and the scaled values in a range of a piece, for each update that is exact there."""
         factors = self._factors[:, piece.array]
         for i, entries in self._stack.exact(piece).items():
             yield i, entries[start:stop] * self._dtype.type(factors[i])
-        for i, read in self._readers.items():
-            yield i, read(first + start, first + stop) * self._dtype.type(factors[i])
 
     def _tail(self, array: int) -> Floats:
         """Return all updates' scaled entries outside the blocks of the array at this index."""

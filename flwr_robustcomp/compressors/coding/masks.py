@@ -11,7 +11,6 @@ import numpy.typing as npt
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, padding_is_zero, unpack_bits
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.errors import WireError
 
 __all__ = ["Doubles", "Floats", "Integers", "Mask", "Runs", "Segments", "read_mask", "write_mask"]
@@ -92,33 +91,6 @@ class Segments:
         touched = np.empty(len(self), np.bool_)
         scan(*map(kernels.address, (touched, x, self.edges, self.lengths)), len(self))
         return touched
-
-    def occupancy(self, mask: Mask) -> Integers:
-        """Count the selected coordinates per chunk of `MAX_BLOCK` coordinates; ``mask`` has a flag per index range."""
-        return np.asarray(np.add.reduceat(self.lengths * mask, self.firsts))
-
-    def runs(self, mask: Mask, part: slice | None = None) -> Runs:
-        """Convert ``mask``, one flag per segment of a vector, to the coordinate ranges it selects; adjacent ones merge.
-
-        If ``part`` is given, only the ranges in that slice of the vector are returned, with offsets from the slice's start. Its
-        bounds must be multiples of `MAX_BLOCK`, or the vector's length.
-        """
-        first, last = (0, len(self)) if part is None else np.searchsorted(self.edges, [part.start, part.stop])
-        changes = np.flatnonzero(np.diff(mask[first:last], prepend=False, append=False))
-        bounds = self.edges[first + changes]
-        return Runs(bounds[::2] - self.edges[first], bounds[1::2] - bounds[::2])
-
-    def runs_in(self, mask: Mask, chunks: Integers) -> Runs:
-        """Convert ``mask``, one flag per segment of a vector, to the coordinate ranges it selects in the given ``chunks``.
-
-        A chunk is `MAX_BLOCK` consecutive coordinates, and ``chunks`` holds ascending indices of complete ones. The ranges
-        index the array that results from concatenating those chunks.
-        """
-        firsts = self.firsts[chunks]
-        counts = np.searchsorted(self.chunks, chunks, side="right") - firsts
-        inside = np.repeat(firsts - np.cumsum(counts) + counts, counts) + np.arange(counts.sum())
-        starts = self.edges[inside] % MAX_BLOCK + np.repeat(np.arange(chunks.size) * MAX_BLOCK, counts)
-        return Runs(starts[mask[inside]], self.lengths[inside][mask[inside]])
 
 
 def write_mask(touched: Mask) -> bytes:

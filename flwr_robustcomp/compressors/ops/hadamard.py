@@ -31,7 +31,6 @@ __all__ = [
     "call_by_blocks",
     "hadamard",
     "largest_block",
-    "pack_blocks",
     "pack_rotated",
     "rotate",
     "runs_of_blocks",
@@ -226,21 +225,6 @@ def unpack_rotated(out: Floats, bitmap: Bytes, factors: Floats, seed: int, round
         return
     round_seed, (full, single_block) = signs_seed(seed, round_), (MAX_BLOCK, 1)
     call_by_blocks(kernel, out.size, round_seed, first, (out, full), (bitmap, full // 8), (factors, single_block))
-
-
-def pack_blocks(rows: Floats, blocks: npt.NDArray[np.int64], seed: int, round_: int) -> tuple[Bytes, Sums]:
-    """Hadamard-rotate k selected blocks of a vector, and return each one's sign bitmap and l1 norm after the rotation.
-
-    ``rows``, shape (k, MAX_BLOCK), holds the blocks, and ``blocks`` their indices in the vector.
-    """
-    bitmaps, sums = np.zeros((blocks.size, MAX_BLOCK // 8), np.uint8), np.empty(blocks.size)
-    if (kernel := kernels.kernel(f"pack_blocks_f{8 * rows.itemsize}")) is None:
-        for i, block in enumerate(blocks.tolist()):
-            bitmaps[i], (sums[i],) = pack_rotated(rows[i], seed, round_, first=block * MAX_BLOCK)
-    else:
-        place = kernels.address
-        kernel(place(bitmaps), place(sums), place(rows), place(blocks), blocks.size, signs_seed(seed, round_))
-    return bitmaps, sums
 
 
 def block_sums(of: Callable[[Floats], Sums], y: Floats, sizes: Sequence[int]) -> Sums:

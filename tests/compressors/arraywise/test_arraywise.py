@@ -9,9 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp import Arraywise, ConfigurationError, Drive, WireError, kernels, wire
+from flwr_robustcomp import Arraywise, ConfigurationError, WireError, kernels, wire
 from flwr_robustcomp.compressors.ops.columns import runs_of
-from flwr_robustcomp.compressors.packing.packing import keeping_zeros
 from flwr_robustcomp.compressors.payload import DTYPES
 
 SHAPES = ((70, 100), (7,), (1500,), (), (300, 41), (4, 8, 8, 8))
@@ -72,8 +71,8 @@ def test_untouched_rows_stay_zero_and_chosen_arrays_are_exact(dtype):
 
 @pytest.mark.parametrize("bits", [1, 2, 3, 4])
 def test_packed_arithmetic_is_that_of_the_decoded_vectors_in_every_form(bits):
-    q, drive = compressor(bits), Drive().for_round(5)
-    senders = [q, q.with_exact([0]), keeping_zeros(drive, SHAPES), q.with_exact(range(6)), q, drive.with_scale(unbiased=True)]
+    q = compressor(bits)
+    senders = [q, q.with_exact([0]), q.with_exact(range(6)), q]
     payloads = [received(sender, update(seed), q) for seed, sender in enumerate(senders)]
     rows, x = q.decompress_rows(payloads).double().numpy(), update(99)
     np.testing.assert_allclose(q.inner_products(payloads), rows @ rows.T, atol=0.05)
@@ -89,7 +88,7 @@ def test_packed_arithmetic_is_that_of_the_decoded_vectors_in_every_form(bits):
 @pytest.mark.parametrize("seed", range(4))
 def test_no_sum_is_longer_than_the_filters_see_it(seed):
     q = compressor()
-    senders = [q, q, q.with_exact([4]), keeping_zeros(Drive().for_round(5), SHAPES)]
+    senders = [q, q, q.with_exact([4]), q]
     payloads = [received(sender, update([seed, i], sparse=True), q) for i, sender in enumerate(senders)]
     gram, total = q.inner_products(payloads), torch.zeros(sum(SIZES))
     q.accumulate(total, payloads, [1.0] * 4)
@@ -165,7 +164,7 @@ def test_the_size_of_a_quantised_model_is_known():
 def test_an_exact_array_cannot_be_listed_twice():
     q = compressor(shapes=[(2048,), (2048,)])
     form = q.form(q.compress(torch.ones(4096)))
-    count, mask_size, body = form.write(form.encode(np.ones(4096, np.float32), exact=[0, 1]))
-    assert list(form.read(count, mask_size, body).exact) == [0, 1]
+    scalars, body = form.write(form.encode(np.ones(4096, np.float32), exact=[0, 1]))
+    assert list(form.read(scalars, body).exact) == [0, 1]
     with pytest.raises(WireError, match="ascending"):
-        form.read(count, mask_size, bytes(8) + body[8:])
+        form.read(scalars, bytes(8) + body[8:])
