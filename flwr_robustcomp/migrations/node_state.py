@@ -9,7 +9,14 @@ from flwr.app import Array, ConfigRecord
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.packing.packing import Span
-from flwr_robustcomp.migrations.payloads import ARRAYWISE_2, is_drawn_by_keys, upgraded_arraywise, upgraded_random_k
+from flwr_robustcomp.migrations.payloads import (
+    ARRAYWISE_2,
+    MASKED_DRIVE,
+    is_drawn_by_keys,
+    upgraded_arraywise,
+    upgraded_masked_drive,
+    upgraded_random_k,
+)
 from flwr_robustcomp.wire.packed import IDENTITY
 
 __all__ = ["upgraded_replica_record", "upgraded_update"]
@@ -34,6 +41,8 @@ def upgraded_update(array: Array, span: Span, shapes: Sequence[tuple[int, ...]])
         return upgraded_arraywise(array, shapes), span
     if is_drawn_by_keys(array):
         return upgraded_random_k(array), replace(span, compressor=IDENTITY)
-    if array.stype == "robustcomp/non-zeros+drive/2" and span.compressor.name != "non-zeros":  # the drive of 0.2.0
-        return array, replace(span, compressor=wire.compressor_of(array).for_shapes(shapes))
+    if array.stype == MASKED_DRIVE:
+        return upgraded_masked_drive(array, shapes), replace(span, compressor=IDENTITY)
+    if array.stype == "robustcomp/drive/1" and span.compressor.name == "arraywise":  # sent where the offer was missing
+        return array, replace(span, compressor=wire.compressor_of(array))
     return array, span

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
 import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.coding.values import values_in_bytes
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES
-from flwr_robustcomp.migrations.payloads import ARRAYWISE_2, upgraded_arraywise
+from flwr_robustcomp.migrations.payloads import ARRAYWISE_2, MASKED_DRIVE, unmasked_drive, upgraded_arraywise
 from flwr_robustcomp.wire.downlink.records import change_record, read_snapshot, snapshot_record
 from flwr_robustcomp.wire.downlink.replica import Replaced, Replica, fingerprint
 from flwr_robustcomp.wire.rounded import as_rows, nearest
@@ -28,6 +28,11 @@ _REPLICA = "robustcomp.downlink.replica"
 _VERSION = "robustcomp.downlink.version"
 _BITS = "robustcomp.bits"
 _UPDATES = "robustcomp.stage.comparison.updates"
+
+_CONVERSIONS: dict[str, Callable[[Array, Sequence[tuple[int, ...]]], Array]] = {
+    ARRAYWISE_2: upgraded_arraywise,
+    MASKED_DRIVE: unmasked_drive,
+}
 
 
 def upgrade_transport(records: Mapping[str, RecordDict], settings: object) -> None:
@@ -44,11 +49,11 @@ def upgrade_transport(records: Mapping[str, RecordDict], settings: object) -> No
         state[_CHECKSUMS] = _upgraded_checksums(configs[_CHECKSUMS], model)
     if "undone" in configs.get(_BITS, ()):
         state[_BITS] = _upgraded_bits(configs[_BITS])
-    if _has_version_2(state, _CHANGES):
+    if _has_former_payloads(state, _CHANGES):
         state[_CHANGES] = _upgraded_arrays(state.array_records[_CHANGES], ())
     if _CHECKSUMS in state and state[_CHECKSUMS]["format"] == 2:
         _upgrade_replica(state, model)
-    if _has_version_2(state, _UPDATES):
+    if _has_former_payloads(state, _UPDATES):
         uncompressed = cast("Mapping[str, Any]", settings).get("uncompressed", ())
         layout = Layout.of(wire.shared_tensors(model), tuple(uncompressed))
         state[_UPDATES] = _upgraded_arrays(state.array_records[_UPDATES], layout.shapes)
@@ -141,13 +146,13 @@ def _upgraded_bits(record: ConfigRecord) -> ConfigRecord:
     return ConfigRecord({"most_folds": record["most_folds"], "rate": json.dumps({"undone_shares": shares})})
 
 
-def _has_version_2(state: RecordDict, name: str) -> bool:
-    return any(array.stype == ARRAYWISE_2 for array in state.array_records.get(name, ArrayRecord()).values())
+def _has_former_payloads(state: RecordDict, name: str) -> bool:
+    return any(array.stype in _CONVERSIONS for array in state.array_records.get(name, ArrayRecord()).values())
 
 
 def _upgraded_arrays(arrays: ArrayRecord, shapes: Sequence[tuple[int, ...]]) -> ArrayRecord:
     upgraded = arrays.copy()
     for name, array in arrays.items():
-        if array.stype == ARRAYWISE_2:
-            upgraded[name] = upgraded_arraywise(array, shapes)
+        if array.stype in _CONVERSIONS:
+            upgraded[name] = _CONVERSIONS[array.stype](array, shapes)
     return upgraded

@@ -38,7 +38,7 @@ ROUND_RECORD = "robustcomp.round"
 """Name of the ConfigRecord with the server's metadata for client mods, such as the formats it decodes and the round number."""
 
 READS = "robustcomp.reads"
-"""Key in the server's message that lists the Array stypes it can decode, comma-separated; `Drive`'s stype is implied."""
+"""Key in the server's message that lists the forms that a reply may have in this run, as comma-separated stypes."""
 
 FOLDS = "robustcomp.folds"
 """Key in the server's message: how `Arraywise` folds each array in this round (`folds_of`); omitted from one bit on."""

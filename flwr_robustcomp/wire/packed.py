@@ -14,7 +14,7 @@ from typing import cast
 
 from flwr.app import Array
 
-from flwr_robustcomp._internal.lazy import is_instance, torch
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp._internal.version import __version__
 from flwr_robustcomp.component import find_subclass
 from flwr_robustcomp.compressors import COMPRESSORS, Arraywise, Compressor, Identity, Payload
@@ -164,19 +164,19 @@ class PackedReader:
         body = memoryview(array.data)[header.size :]  # a copy would take longer than all the checks
         payload = Payload(self.shape, self.dtype, scalars, cast("bytes", body))
         sent_as, _ = compressor.sent_as(payload)
-        if sent_as is not compressor and self._others:
+        if sent_as is not compressor:
             raise WireError(f"this payload must be sent as {sent_as.codec!r}")
         return payload
 
     def _check_frame(self, array: Array) -> None:
         """Validate an Array's stype, dtype, shape and length."""
         if array.stype != self._stype:
-            named = self.compressor
-            if is_instance(named, "AsValues") or named.plain is not None:  # users know the compressor inside a wrapper
-                named = next(iter(named.other_forms), named)
+            named = self.compressor.plain or self.compressor  # users know the compressor inside a wrapper
             fault = f"stype must be {stype_of(named)!r}, got {array.stype[:64]!r}"
             if array.stype.startswith(f"robustcomp/{named.codec}/") and not named.later_versions:
                 fault += f": its sender runs another release than {__version__}, so upgrade the older one"
+            elif is_packed(array):
+                fault += f": give its sender the server's compressor, and release {__version__}"
             raise WireError(fault)
         if array.dtype != dtype_name(self.dtype):
             raise WireError(f"dtype must be {dtype_name(self.dtype)}, got {array.dtype[:32]!r}")

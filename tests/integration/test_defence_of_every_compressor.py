@@ -6,13 +6,12 @@ import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp import Arraywise, ByShape, Checkpointed, Drive, NonZeros, RandomK, RobustCompressed, TopK
+from flwr_robustcomp import ByShape, Checkpointed, Drive, NonZeros, RandomK, RobustCompressed, TopK
 from flwr_robustcomp.compressors import COMPRESSORS
-from flwr_robustcomp.compressors.masked_drive import MaskedDrive
 from flwr_robustcomp.strategies.defence.stages.limits import ArrayClipping
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
 from tests.support.drifting import drifting, dropped
-from tests.support.federation import Federation, noise
+from tests.support.federation import Federation
 from tests.support.parts.compressors import TRAINING
 from tests.support.rounds import SAMPLING, answer, ask, moved
 from tests.support.uneven_arrays import MODEL, PLACES, honest
@@ -63,33 +62,6 @@ def test_no_array_moves_much_further_than_an_honest_node_moves_it(name, granular
     assert len(seen[0]) == 4 and not strategy.reports[-1].rejected
     for place in PLACES.values():
         assert np.linalg.norm(step[place]) <= ArrayClipping.margins[1] * np.linalg.norm(seen[0][:, place], axis=1).max()
-
-
-@pytest.mark.parametrize("compressor", [Drive(), Arraywise()], ids=str)
-def test_what_lies_under_a_mask_does_not_reach_the_model(compressor, monkeypatch):
-    """An attacker fills the head and masks all but its last row, so that its norm is small. The others touch every row."""
-    head, last_row = PLACES["head"], slice(PLACES["head"].stop - MODEL["head"].shape[1], None)
-
-    def encode_array(self, array, rng):
-        full, shown = self.values.compress(array), np.zeros(array.numel(), np.float32)
-        shown[last_row] = 1
-        return self._form(full).write(shown, self._segments(full.shape).touched(shown), full)
-
-    def step(hidden):
-        strategy = RobustCompressed(compressor=compressor, filters="array-clipping", **SAMPLING)
-        first, *others = ask(strategy, 5, MODEL)
-        x = torch.from_numpy(noise(0, shape=head.stop))
-        replies = [answer(message, x, Drive(), model=MODEL) for message in others]
-        x = torch.zeros_like(x)
-        x[head.start : last_row.start] = hidden
-        with monkeypatch.context() as patch:
-            patch.setattr(MaskedDrive, "encode_array", encode_array)
-            replies.append(answer(first, x, Drive(), model=MODEL))
-        moves = moved(strategy, replies, MODEL)
-        assert not strategy.reports[-1].rejected and not strategy.reports[-1].trimmed
-        return moves[: last_row.start]
-
-    np.testing.assert_allclose(step(hidden=3.0), step(hidden=0.0), atol=1e-5)
 
 
 def turning(signals):

@@ -9,6 +9,7 @@ from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping
 from flwr_robustcomp import (
     Arraywise,
     Checkpointed,
+    CompressionMod,
     ConfigurationError,
     DecompressedFit,
     Drive,
@@ -18,7 +19,6 @@ from flwr_robustcomp import (
     configured_strategy,
     wire,
 )
-from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.downlink.records import HELD
 from tests.support import old_apps
@@ -51,14 +51,12 @@ def test_with_an_exact_first_model_what_is_frozen_arrives_exactly_and_later_mess
     assert not federation.faults and all(report.bytes_received < 5 * DENSE / 15 for report in federation.strategy.reports)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("fraction", [1.0, 0.25])
-def test_without_an_offer_on_either_side_the_run_is_that_of_drive(fraction):
-    expected = Federation(nodes=12, compressor="drive", strategy={"filters": RECIPE}).run(fraction_train=fraction)
-    silent = RobustCompressed(compressor=Drive(), filters=RECIPE, fraction_train=fraction, fraction_evaluate=0.0)
-    np.testing.assert_array_equal(Federation(nodes=12).run(strategy=silent)["w"], expected["w"])
-    old_clients = Federation(nodes=12, mod=deaf, strategy={"filters": RECIPE}, downlink={"exact": True})
-    np.testing.assert_array_equal(old_clients.run(fraction_train=fraction)["w"], expected["w"])
+def test_a_site_with_another_compressor_is_rejected_with_both_names():
+    federation = Federation(mod=on_node_0(CompressionMod(Drive())), downlink="dense")
+    federation.run(rounds=1)
+    (report,) = federation.strategy.reports
+    assert len(report.rejected) == 1
+    assert "arraywise" in str(report.rejected) and "drive" in str(report.rejected)
 
 
 def test_a_site_gets_the_offer_from_the_middle_of_a_run():
@@ -68,7 +66,7 @@ def test_a_site_gets_the_offer_from_the_middle_of_a_run():
     federation = Federation(mod=on_node_0(upgrading), downlink={"exact": True})
     federation.run()
     assert not federation.faults
-    assert [federation.form_up(t, 0) for t in (2, 3)] == ["drive", "arraywise"]
+    assert [federation.form_up(t, 0) for t in (2, 3)] == ["arraywise", "arraywise"]
     assert [federation.bytes_down("train", t, 0) == DENSE for t in (2, 3, 4)] == [True, True, False]
 
 

@@ -5,7 +5,7 @@ import pytest
 from flwr_robustcomp import ConfigurationError, __version__
 from flwr_robustcomp.wire.release import OLDEST
 from tests.releases import peer
-from tests.releases.conftest import BESIDE, PEERS, V1, V2, V3, V8, V9, sample_since
+from tests.releases.conftest import BESIDE, PEERS, V1, V3, V8, V9, sample_since
 
 pytestmark = BESIDE
 
@@ -15,7 +15,7 @@ TABLES = {
     "exact": ("downlink.exact = true", {"robustcomp/arraywise/1"}),
     "initial arrays": ("downlink.initial_arrays = true", {"robustcomp/reference/1"}),
     "four bits": ("bits = 4", {"robustcomp/arraywise/1"}),
-    "dense": ('compressor = "drive"', {"robustcomp/masked-drive/1"}),
+    "dense": ('compressor = "eden"', {"robustcomp/non-zeros+eden/2"}),
     "replica": (REPLICA, {"robustcomp/eden/1", "downlink 1"}),
     "quantised": ('downlink = "quantised"', {"robustcomp/eden/1", "downlink 1"}),
 }
@@ -78,7 +78,7 @@ def test_a_run_of_only_such_nodes_ends_with_that_line(running):
         running(V9).serve("", peer.NODES, 3)
 
 
-@pytest.mark.parametrize(("other", "compressor"), [(V1, "qsgd"), (V2, "drive")])
+@pytest.mark.parametrize(("other", "compressor"), [(V1, "qsgd")])
 def test_a_node_that_names_no_release_and_sends_a_former_format_is_named_once(running, other, compressor, caplog):
     run = running(other).serve(f'compressor = "{compressor}"\nstrategy = {{ name = "norm-threshold", trim = 1 }}', 1, 4)
     assert run["rejected"] == [[0]] * 4

@@ -13,11 +13,11 @@ from tests.releases import stored
 from tests.releases.peer import DeployedGrid
 
 
-def claiming(record):
+def claiming(record, compressor=Arraywise):
     """Return a current mod whose replies have this record in the place of its answer; None for no answer."""
 
     def mod(message, context, call_next):
-        reply = CompressionMod(Drive())(message, context, call_next)
+        reply = CompressionMod(compressor())(message, context, call_next)
         if reply.content.pop(wire.release.RECORD, None) is not None and record is not None:
             reply.content[wire.release.RECORD] = record
         return reply
@@ -65,15 +65,15 @@ def server(compressor, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "strategy",
+    ("codec", "strategy"),
     [
-        lambda: server(Arraywise()),
-        lambda: server(Drive()),
-        lambda: Decompressed(FedAvg(fraction_evaluate=0.0), compressor=Drive()),
+        (Arraywise, lambda: server(Arraywise())),
+        (Drive, lambda: server(Drive())),
+        (Drive, lambda: Decompressed(FedAvg(fraction_evaluate=0.0), compressor=Drive())),
     ],
 )
-def test_older_nodes_are_named_once_and_the_question_ends(named, strategy):
-    mods = [claiming(None), CompressionMod(Drive()), without_mod, CompressionMod(Arraywise()), claiming(None)]
+def test_older_nodes_are_named_once_and_the_question_ends(named, codec, strategy):
+    mods = [claiming(None, codec), CompressionMod(codec()), without_mod, CompressionMod(codec()), claiming(None, codec)]
     assert named(strategy(), mods, rounds=5) == [[0, 4]]
     assert not any(named.asked[-5:])
 

@@ -65,6 +65,7 @@ FOLDS = {"robustcomp.reads": "robustcomp/arraywise/1,robustcomp/arraywise/2", "r
     [
         *((name, 'compressor = "l1-sign"', None, "non-zeros+l1-sign/2") for name in sample_since(V2)),
         (V2, 'compressor = "drive"', None, "non-zeros+drive/2"),
+        (PEERS[-1], 'compressor = "drive"', None, "masked-drive/1"),
         (V8, "bits = 0.25", None, "arraywise/2"),
         (V9, RANDOM_K % ", legacy_draws = true", RANDOM_K % "", "random-k/2"),
         (V9, RANDOM_K % ", unbiased = true, legacy_draws = true", RANDOM_K % ", unbiased = true", "random-k/2"),

@@ -21,7 +21,6 @@ import torch
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import COMPRESSORS, Arraywise, Compressor, Payload
-from flwr_robustcomp.compressors.masked_drive import MaskedDrive
 from flwr_robustcomp.compressors.payload import DTYPES
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.theory.catalogue import CATALOGUE
@@ -32,7 +31,7 @@ __all__ = ["Finding", "Subject", "fuzz", "subjects"]
 _SIZES = (1, 7, 23, 64, 150)
 _SHAPES = ((130, 33), (1, 5), (33, 33))
 _FOLDED_SHAPES = ((130, 381), *_SHAPES[1:])
-_OF_MODELS = (Arraywise(1), Arraywise(), Arraywise(4), MaskedDrive(), MaskedDrive(either_scale=True))
+_OF_MODELS = (Arraywise(1), Arraywise(), Arraywise(4))
 
 
 @dataclass(frozen=True)

@@ -160,8 +160,7 @@ class CompressionMod(TrainingMod):
     def for_message(self, message: Message) -> tuple[Packing, bool]:
         """Return the compression settings for the reply to this request, and whether to use error feedback.
 
-        They differ from the configured ones in three cases. The server says how many bits `Arraywise` should send. If it does
-        not announce support for that compressor, `Drive` replaces it.
+        They differ from the configured ones in two cases. The server says how many bits `Arraywise` should send.
 
         If the server samples each node rarely and ``error_feedback`` is unset, `Drive` runs unbiased and without error
         feedback. The reason is that biased `Drive` sends only 2/pi of an update, and leaves the rest in a residual that such a
@@ -170,15 +169,11 @@ class CompressionMod(TrainingMod):
         content = message.content
         subspace, bits = offer.subspace(content), offer.bits(content)
         packing = _OFFERED.get([self.packing], (subspace, bits), lambda: self.packing.for_offer(subspace).with_bits(bits))
-        feedback = self.error_feedback
-        if isinstance(packing.compressor, Arraywise) and not offer.reads(content, wire.stype_of(packing.compressor)):
-            packing = packing.fallback
-            feedback = feedback or self._server_may_choose
         rare = offer.offered(content, RARELY_SAMPLED) is True
         needs_contraction = ESTIMATE in content or clipping_norm(message) is not None
         if rare and self._server_may_choose and not needs_contraction and packing.unbiased is not None:
             return packing.unbiased, False
-        return packing, feedback
+        return packing, self.error_feedback
 
     def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Run the node's training and compress its reply; add the package's version if the server asks for it."""

@@ -162,18 +162,6 @@ class Packing:
         return replaced(self, compressor=compressor.with_scale(unbiased=True))
 
     @property
-    def may_be_unbiased(self) -> bool:
-        """Whether clients can switch to unbiased `Drive`: true for `Arraywise`, and for a biased `Drive` that rotates."""
-        return isinstance(self.compressor, Arraywise) or self.unbiased is not None
-
-    @functools.cached_property
-    def fallback(self) -> Packing:
-        """A copy with `Drive` in place of `Arraywise`, for servers that lack `Arraywise`; ``self`` for other compressors."""
-        if isinstance(self.compressor, Arraywise):
-            return replaced(self, compressor=compressors.Drive())
-        return self
-
-    @property
     def folds(self) -> int:
         """The most times that `Arraywise` folds an array; 1 unless it is below one bit."""
         return self.compressor.folds if isinstance(self.compressor, Arraywise) else 1
@@ -279,7 +267,7 @@ _SPANS: dict[bool, OneSlot[tuple[Span, ...]]] = {False: OneSlot(), True: OneSlot
 
 
 def keeping_zeros(compressor: Compressor, shapes: Sequence[Sequence[int]] = (), *, reading: bool = False) -> Compressor:
-    """Return the compressor, wrapped in `MaskedDrive` or `NonZeros` if needed, so that all-zero arrays and rows stay zero.
+    """Return the compressor, wrapped in `NonZeros` if needed, so that all-zero arrays and rows stay zero.
 
     Mods compress with the result, and strategies decode with it. `LowRank` preserves zero rows and columns itself.
 
@@ -289,15 +277,9 @@ def keeping_zeros(compressor: Compressor, shapes: Sequence[Sequence[int]] = (), 
         The shapes of the model's arrays, if they are compressed as one vector.
     reading : bool
         Build a decoder. It accepts zero-preserving payloads even if the configured compressor never sends them, as with
-        ``L1Sign(plus_zero=True)``. It also accepts `Drive`'s unbiased scale, which a server requests if it samples few nodes.
+        ``L1Sign(plus_zero=True)``.
     """
-    if is_instance(compressor, "Drive"):
-        from flwr_robustcomp.compressors.masked_drive import MaskedDrive  # noqa: PLC0415 - no other compressor needs it
-
-        drive = cast("compressors.Drive", compressor)
-        if drive.rotate and type(drive) is compressors.Drive:  # a subclass may write other bytes
-            compressor = MaskedDrive(drive, either_scale=reading and not drive.unbiased_scale)
-    if is_instance(compressor, "Arraywise", "MaskedDrive"):
+    if isinstance(compressor, Arraywise):
         return compressor.for_shapes(shapes)
     moves_zeros = not compressor.keeps_zeros and not compressor.wants_matrices
     if compressor.wants_non_zeros or (reading and moves_zeros):

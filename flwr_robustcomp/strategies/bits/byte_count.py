@@ -77,7 +77,7 @@ def of_replies(validated: ValidatedReplies, request: RoundRequest) -> Bytes:
     for update in updates:
         arrays = update.buffers | update.exact
         exact.update({name: array.nbytes for name, array in arrays.items() if array is not request.model.get(name)})
-        if isinstance(compressor, Arraywise) and request.spans[0].name is None and compressor.is_own(update.payloads[0]):
+        if isinstance(compressor, Arraywise) and request.spans[0].name is None:
             slots = [request.layout.compressed[number] for number in compressor.coded(update.payloads[0]).exact]
             exact.update({slot.name: request.model[slot.name].nbytes for slot in slots})
     parts = {f"the array {printable(name, 64)!r}, which travels exactly": size for name, size in exact.most_common(_MOST_PARTS)}

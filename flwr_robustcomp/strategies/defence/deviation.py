@@ -150,7 +150,7 @@ class _RowMasks:
             return values
         if span not in self._masks:
             payloads = (update.payloads[span] for update in self._round.updates)
-            self._masks[span] = [compressor.coded(each).rows if compressor.is_own(each) else None for each in payloads]
+            self._masks[span] = [compressor.coded(each).rows for each in payloads]
         masks = self._masks[span]
         if all(mask is None for mask in masks):
             return values

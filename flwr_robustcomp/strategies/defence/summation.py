@@ -12,7 +12,7 @@ from typing import cast
 import numpy as np
 import torch
 
-from flwr_robustcomp.compressors.by_array import ArraySum, Clipping, PackedArrays, unmasked_norms
+from flwr_robustcomp.compressors.by_array import ArraySum, Clipping, PackedArrays
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.identity import Identity
 from flwr_robustcomp.compressors.ops.columns import decoded_rows
@@ -28,7 +28,7 @@ from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Clipped, Survivors
 from flwr_robustcomp.strategies.replies.checks import Update
 
-__all__ = ["clip_arrays", "clipped_sum", "clipped_terms", "masked", "ruled_sum", "with_momentum"]
+__all__ = ["clip_arrays", "clipped_sum", "clipped_terms", "ruled_sum", "with_momentum"]
 
 
 def clip_arrays(
@@ -44,35 +44,12 @@ def clip_arrays(
     radii = np.maximum(radii, least_radii)
     if np.count_nonzero(survivors.updates.norms) <= trim and last_radii is not None and last_radii.shape == radii.shape:
         radii = last_radii
-    if not survivors.array_factors:
-        noise_exceeds_radius = (_unmasked_norms(survivors) > radii) & norms.any(axis=0)
-        if noise_exceeds_radius.any():
-            survivors = masked(survivors, stage)
     factors = shortening(norms, radii)
     zeroed = (factors == 0) & ~survivors.spared[:, None]
     nodes = survivors.round_.nodes
     columns = zip(survivors.array_names, zeroed.T, strict=True)
     trainers = {name: [nodes[i] for i in np.flatnonzero(column)] for name, column in columns if column.any()}
     return survivors.scaled(factors, stage.name).with_note(LoneArrays(trainers)), radii
-
-
-def masked(survivors: Survivors, stage: Stage) -> Survivors:
-    """Make the sum apply each update's own row mask, as it does wherever arrays have factors."""
-    return replace(survivors, array_factors={stage.name: np.ones_like(survivors.factors), **survivors.array_factors})
-
-
-def _unmasked_norms(survivors: Survivors) -> Matrix:
-    """Return the per-array norms, shape (m, arrays), that `MaskedDrive` updates have if decoded without their row masks.
-
-    These include the quantisation noise in untouched rows, and the scaling by the filters and by norm clipping. Updates from
-    any other compressor give zeros.
-    """
-    round_ = survivors.round_
-    by_span = [
-        [unmasked_norms(span.compressor, update.payloads[i], round_.layout.shapes[arrays]) for update in round_.updates]
-        for i, (span, arrays) in enumerate(zip(round_.spans, round_.arrays_by_span, strict=True))
-    ]
-    return np.asarray(np.concatenate(by_span, axis=1) * survivors.length_factors[:, None])
 
 
 def clipped_terms(survivors: Survivors, step_size: float) -> Terms:

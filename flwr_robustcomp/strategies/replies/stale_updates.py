@@ -194,7 +194,7 @@ class StaleUpdates:
 
 def _repacking(compressor: Compressor, payload: Payload) -> Compressor:
     """Return ``compressor``, set to leave uncompressed the same arrays that ``payload`` holds uncompressed."""
-    if not isinstance(compressor, Arraywise) or not compressor.is_own(payload):
+    if not isinstance(compressor, Arraywise):
         return compressor
     return compressor.with_exact(compressor.coded(payload).exact)
 

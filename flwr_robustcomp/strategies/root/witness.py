@@ -30,7 +30,7 @@ from flwr_robustcomp.strategies.defence.length_screen import without_overflows
 from flwr_robustcomp.strategies.defence.notes import OutsideScores
 from flwr_robustcomp.strategies.defence.sizes import counted_sizes
 from flwr_robustcomp.strategies.defence.stage import Stage, StepCorrection, ids_from_bytes, ids_to_bytes, tuned
-from flwr_robustcomp.strategies.defence.summation import clipped_sum, masked
+from flwr_robustcomp.strategies.defence.summation import clipped_sum
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
@@ -188,7 +188,7 @@ class RootWitness(Stage):
 
         # 3. The root bounds single arrays.
         factors = array_factors(round_, direction, survivors.expected(self.trim))
-        survivors = masked(survivors, self).scaled(factors, self.name)
+        survivors = survivors.scaled(factors, self.name)
         buffers = bounded_buffers(round_, trained)
         statistics = _changed_buffers(round_.model, trained, buffers)
         verdict = RootVerdict(cosines=survivors.by_node(at_model), buffers=buffers, statistics=statistics)

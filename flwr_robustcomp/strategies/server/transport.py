@@ -139,7 +139,7 @@ class Transport:
             messages = self.history.sampling.sample(
                 server_round, grid, sampler, is_first=server_round == 1 and self.history.is_new
             )
-        if self.packing.may_be_unbiased:
+        if self.packing.unbiased is not None:
             mark_rare_sampling(messages, len(list(grid.get_node_ids())), sampler.options.configrecord_key)
         return messages
 
