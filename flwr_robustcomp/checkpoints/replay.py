@@ -16,7 +16,7 @@ from flwr_robustcomp.errors import ConfigurationError
 __all__ = ["AGGREGATE", "EARLIER_MODELS", "Replay"]
 
 AGGREGATE = "aggregate"
-"""The record beside a checkpoint's model with what ``aggregate_train`` returned, if the app's loop has changed that."""
+"""The record beside a checkpoint's model with the round's aggregate or the initial model, if the app's loop changed that."""
 
 EARLIER_MODELS = "earlier_models"
 """In ``accept``, it lets the checkpoint's model stand for those of all earlier rounds."""
@@ -34,13 +34,9 @@ class Replay:
         self._kept = KeptRounds(resumption.path.parent)
         self._latest_only = latest_only
 
-    def initial(self, given: ArrayRecord) -> ArrayRecord:
-        """Return the model that the run began with, or the ``given`` one if that is not kept."""
-        if self.snapshot.round_ == 0:
-            return self.model
-        if self._latest_only:
-            return ArrayRecord(dict(self.model))
-        return self._read(0) if 0 in self._kept.rounds() else given
+    def initial(self) -> ArrayRecord:
+        """Return the model that the run began with. If its file is gone, reading it raises `ConfigurationError`."""
+        return ArrayRecord(dict(self.model)) if self._latest_only else self.aggregate(0)
 
     def aggregate(self, round_: int) -> ArrayRecord:
         """Return what ``aggregate_train`` has returned in a round. Reading an earlier one may raise `ConfigurationError`."""
@@ -55,14 +51,12 @@ class Replay:
 
     def _load(self, round_: int) -> ArrayRecord:
         # All or none: a loop that stopped halfway could leave an early model in the file of its best one.
-        if not set(self._kept.rounds()).issuperset(range(1, self.snapshot.round_)):
+        needed = range(1, self.snapshot.round_) if round_ else [0]
+        if not set(self._kept.rounds()).issuperset(needed):
             raise ConfigurationError(
                 f"The run cannot resume, because your start() reads the model of round {round_}, and not all rounds are kept: "
                 f"read the models in evaluate_fn, or pass accept=[{EARLIER_MODELS!r}] to Checkpointed to give it the latest one"
             )
-        return self._read(round_)
-
-    def _read(self, round_: int) -> ArrayRecord:
         snapshot = earlier_snapshot(self._kept, round_, self.snapshot, "round")
         return _aggregate_in(snapshot, model_in(snapshot))
 
