@@ -52,10 +52,10 @@ class KeptRounds:
             folder = str(self.folder)
             raise ConfigurationError(f"checkpoint must be a writable folder, got {folder!r}: {error.strerror}") from error
 
-    def thin(self, latest: int, keep: int, wanted: Sequence[int]) -> None:
-        """Delete all but the rounds that `thinned` leaves."""
+    def thin(self, latest: int, keep: int, wanted: Sequence[int], spared: Sequence[int]) -> None:
+        """Delete all but the rounds that `thinned` leaves, and the ``spared`` ones."""
         rounds = self.before(latest)
-        for round_ in set(rounds).difference(thinned(rounds, latest, keep, wanted)):
+        for round_ in set(rounds).difference(thinned(rounds, latest, keep, wanted), spared):
             self.path(round_).unlink()
 
 

@@ -98,7 +98,7 @@ class CheckpointedRun:
         self._number: int | None = None  # the loop's own number for the last of them
         self._is_counted = True  # whether this round belongs to the run, unlike those after ``policy.stop_after``
         self._is_pending = True  # whether it has its model, and no entry in the history yet
-        self._aggregate: ArrayRecord | None = None  # what `aggregate_train` has returned in it
+        self._aggregate: ArrayRecord | None = None  # what `aggregate_train` has returned in it, or the initial model
         self._app_records: dict[str, RecordDict] = {}  # after the latest call of the app's own loop
         self._entered = 0  # the number of notes already in history entries
         self._unsaved: list[Entry] = []
@@ -123,7 +123,7 @@ class CheckpointedRun:
         with locked(self._path.parent, wait=has_superlink(grid)), self._opened_ledger(self._engine) as ledger:
             self._open(ledger, named[model_name], num_rounds, configs)
             if self._replay is not None:
-                named[model_name] = self._replay.initial(named[model_name]) if self._has_own_loop else self._model
+                named[model_name] = self._replay.initial() if self._has_own_loop else self._model
             if self._has_own_loop:
                 self._changed_before = self._variables.changed()
             else:
@@ -191,6 +191,7 @@ class CheckpointedRun:
             resumption, rollback = None, Rollback()  # that start failed before it had trained anything
         self._result = Result()
         self._hold(initial)
+        self._aggregate = self._result.arrays
         if resumption is not None:
             resumption = self._resume(resumption, changed, self._engine, initial, num_rounds)
         ledger.restore()
@@ -603,10 +604,11 @@ class CheckpointedRun:
 
     def _save(self, server_round: int) -> None:
         kept = KeptRounds(self._path.parent)
+        spared = [0] if self._has_own_loop else []  # a resumed loop gets the initial model again
         # The history first: until a snapshot names the new lines, they are not part of the run.
         try:
             mark = append_history(self._path.with_name(HISTORY_FILE), self._mark, self._unsaved)
-            if self._options.keep and self._saved is not None:
+            if self._saved is not None and (self._options.keep or self._saved in spared):
                 link_file(self._path, kept.path(self._saved))
         except OSError as error:
             folder = str(self._path.parent)
@@ -638,7 +640,7 @@ class CheckpointedRun:
             self._history.hand_over.checkpoint = self._path
         if self._options.keep:
             good_rounds = self._history.good_rounds(self._options.keep // 2) if self._history else []
-            kept.thin(server_round, self._options.keep, [*self._rollback.promised, *good_rounds])
+            kept.thin(server_round, self._options.keep, [*self._rollback.promised, *good_rounds], spared)
 
 
 def _argument_of(kind: type, name: str, named: Mapping[str, Any]) -> str:

@@ -139,6 +139,37 @@ def test_it_never_gets_another_rounds_model_unless_the_user_accepts_that(tmp_pat
     assert halve(tmp_path, 5, keep=0, accept=["earlier_models"]) == (2.5, 5)
 
 
+class Anchored(FedAvg):
+    """Pulls its last model halfway back to the first. It evaluates another one before the first round."""
+
+    def start(self, grid, initial_arrays, rounds, evaluate_fn):
+        arrays = record({"w": initial_arrays["w"].numpy() + 1})
+        evaluate_fn(0, arrays)
+        for number in range(1, rounds + 1):
+            replies = grid.send_and_receive(self.configure_train(number, arrays, ConfigRecord({"lr": 1.0}), grid))
+            arrays, _ = self.aggregate_train(number, replies)
+        return (weight(arrays) + weight(initial_arrays)) / 2
+
+
+def anchor(folder, rounds, first, **options):
+    strategy = Checkpointed(configured_strategy(Anchored(fraction_evaluate=0.0), {}), folder, **options)
+    with InProcessGrid(client(), 3) as grid:
+        return strategy.start(grid, record({"w": np.full(16, first, "f4")}), rounds, lambda *_: MetricRecord({"accuracy": 1}))
+
+
+@pytest.mark.parametrize("keep", [0, 1, 4])
+def test_a_resumed_loop_gets_the_model_that_its_run_began_with(keep, tmp_path):
+    anchor(tmp_path, 4, first=2.0, keep=keep)
+    assert anchor(tmp_path, 5, first=100.0, keep=keep) == pytest.approx((8 + 2) / 2)
+
+
+def test_a_loop_that_reads_a_lost_first_model_is_refused(tmp_path):
+    anchor(tmp_path, 2, first=2.0)
+    (tmp_path / "round-0.npz").unlink()
+    with pytest.raises(ConfigurationError, match=r"round 0.*earlier_models"):
+        anchor(tmp_path, 3, first=100.0)
+
+
 class Timed(RobustCompressed):
     def start(self, *args, **options):
         self.rounds = []
