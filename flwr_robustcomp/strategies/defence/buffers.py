@@ -48,7 +48,7 @@ def clip_buffers(survivors: Survivors, trim: int, longest: float) -> Survivors:
     """
     shapes = survivors.round_.layout.shapes
     is_weight = _are_weights(shapes)
-    if not trim or is_weight.all() or _may_be_linear(shapes):
+    if not trim or is_weight.all():
         return survivors
     norms = survivors.array_norms  # (m, arrays)
     weight_norms = np.hypot.reduce(norms * is_weight, axis=1, keepdims=True)
@@ -71,12 +71,27 @@ def clip_buffers(survivors: Survivors, trim: int, longest: float) -> Survivors:
 
 def _are_weights(shapes: Shapes) -> Mask:
     sizes = np.array([math.prod(shape) for shape in shapes])
-    return np.asarray(np.array([*map(_is_matrix, shapes)]) & (sizes >= _SMALL_SHARE * sizes.mean()))
+    is_matrix = np.array([*map(_is_matrix, shapes)])
+    if is_small_model(shapes) and np.count_nonzero(is_matrix) < 2:
+        return ~_scaler_of_linear_model(shapes)
+    return np.asarray(is_matrix & (sizes >= _SMALL_SHARE * sizes.mean()))
 
 
-def _may_be_linear(shapes: Shapes) -> bool:
-    """Whether a small model has at most one matrix. Clipping its intercept but not its weights would ruin the fit."""
-    return is_small_model(shapes) and sum(map(_is_matrix, shapes)) < 2
+def _scaler_of_linear_model(shapes: Shapes) -> Mask:
+    """Mark the vectors with an entry for each input of a linear model, if they outnumber those with one for each output.
+
+    A scaler has a location and a scale, beside one intercept. That must stay with the coefficients: on raw features the two
+    cancel, and clipping only one would ruin the fit.
+    """
+    sizes = np.array([math.prod(shape) for shape in shapes])
+    precedes_smaller = np.append(sizes[1:] < sizes[:-1], False)  # as flat coefficients precede their intercept
+    coefficients = max(range(len(shapes)), key=lambda index: (sizes[index], len(shapes[index]), precedes_smaller[index]))
+    longer_side = max(shapes[coefficients], default=1)
+    shorter_side = sizes[coefficients] // longer_side
+    is_other = np.arange(len(shapes)) != coefficients
+    outputs, inputs = sorted((is_other & (sizes == side) for side in (shorter_side, longer_side)), key=np.count_nonzero)
+    has_scaler = 0 < np.count_nonzero(outputs) < np.count_nonzero(inputs)
+    return np.asarray(inputs & (sizes > 1) & has_scaler)
 
 
 def _is_matrix(shape: tuple[int, ...]) -> bool:
