@@ -125,23 +125,33 @@ def reads_images(basis: Basis) -> bool:
     inputs = len(energies)
     widths = [width for width in range(_SHORTEST_SIDE, inputs // _SHORTEST_SIDE + 1) if inputs % width == 0]
     widths.sort(key=lambda width: abs(width * width - inputs))  # the likeliest first
-    return any(_is_grid(patterns, energies, width) for width in widths)
+    likeness = _autocorrelations(patterns)
+    return any(_is_grid(patterns, energies, likeness, width) for width in widths)
 
 
-def _is_grid(patterns: Matrix, energies: Matrix, width: int) -> bool:
+def _is_grid(patterns: Matrix, energies: Matrix, likeness: Matrix, width: int) -> bool:
     """Whether the ``patterns``, shape (RANK, inputs), are smooth along both axes if their rows have this ``width``."""
     height = len(energies) // width
     # Either distance down may lead to the same pixel of another channel.
-    down = min(_autocorrelation(patterns, width * rows) for rows in (height // 2, 3 * height // 8))
-    least = max(down, _autocorrelation(patterns, width // 2), 0) + _NEIGHBOURS_ALIKE
+    down = min(likeness[width * rows] for rows in (height // 2, 3 * height // 8))
+    # In any row: a table's columns recur at a fixed distance, which runs through a grid on a slant.
+    across = likeness.reshape(height, width)[: height // 2 + 1, [width // 2, -(width // 2)]].max()
+    # A run of related columns is alike far along a row, and like the next row only by chance.
+    least = max(max(down, across, 0) + _NEIGHBOURS_ALIKE, likeness[width // 4])
     grids = patterns.reshape(RANK, -1, width)
     by_place = energies.reshape(-1, width)
     return _is_smooth(grids, by_place.sum(axis=1), least) and _is_smooth(grids.swapaxes(1, 2), by_place.sum(axis=0), least)
 
 
-def _autocorrelation(patterns: Matrix, lag: int) -> float:
-    later, earlier = patterns[:, lag:], patterns[:, :-lag]
-    return float(_unit(later.ravel()) @ _unit(earlier.ravel()))
+def _autocorrelations(patterns: Matrix) -> Matrix:
+    """Return, for each lag, the cosine between the ``patterns`` without their first and without their last so many inputs."""
+    inputs = patterns.shape[1]
+    spectra = np.fft.rfft(patterns, 2 * inputs)
+    products = np.fft.irfft(np.vecdot(spectra, spectra, axis=0))[:inputs]
+    squares = np.vecdot(patterns, patterns, axis=0)
+    earlier = np.cumsum(squares)[::-1]
+    later = np.cumsum(squares[::-1])[::-1]
+    return np.asarray(products / np.sqrt(earlier * later).clip(min=_TINY))
 
 
 def _is_smooth(grids: Matrix, energies: Matrix, least: float) -> bool:

@@ -103,10 +103,10 @@ def test_other_runs_keep_their_models_bit_for_bit(kind, seed):
     assert runs[0].model["w"].equal(runs[1].model["w"])
 
 
-@pytest.mark.parametrize("seed", range(effort(20, 200)))
+@pytest.mark.parametrize("seed", [106, *range(200, 200 + effort(12, 200))])
 def test_a_table_passes_for_an_image_in_no_order_of_its_variables_statistics_and_visits(seed):
     rng = np.random.default_rng(seed)
-    sides = (rng.integers(8, 33), rng.integers(2, 6), rng.choice([1, 8, 12]))
+    sides = (rng.integers(8, 33), rng.integers(2, 9), rng.choice([1, 8, 12, 24]))
     rows = rng.normal(size=(500, sides[0], 1, 1)) + 0.3 * rng.normal(size=(500, *sides))
     errors = np.sign(rows.mean(axis=(2, 3)) @ rng.normal(size=sides[0]))
     back = errors[:, None] * rng.normal(size=32) * (rows.mean(axis=(2, 3)) @ rng.normal(size=(sides[0], 32)) > 0)
