@@ -5,19 +5,17 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Error, Message, RecordDict
 
 from flwr_robustcomp import wire
-from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp._internal.heap import is_huge
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.clients import initial_arrays
 from flwr_robustcomp.clients.node import array_records
 from flwr_robustcomp.clients.state.folder import filed_now, is_mapped, release_pages
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.migrations.node_state import upgraded_replica_record
+from flwr_robustcomp.migrations.node_state import upgraded_replica, upgraded_replica_record
 from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.downlink.config import Form
 from flwr_robustcomp.wire.downlink.records import (
@@ -36,17 +34,14 @@ from flwr_robustcomp.wire.downlink.records import (
     arrays_digest,
     detach_dtypes,
     has_downlink,
-    model_record,
-    narrow_dtypes,
     read_change,
     read_changes,
-    read_model,
     read_snapshot,
     references_in,
     shares_data,
     snapshot_record,
 )
-from flwr_robustcomp.wire.downlink.replica import Replica, is_fast
+from flwr_robustcomp.wire.downlink.replica import Replica
 from flwr_robustcomp.wire.flower import LOG, private_copy
 from flwr_robustcomp.wire.flower.containers import config_in, config_of, private_record, record_of
 from flwr_robustcomp.wire.npy import stored_bytes
@@ -158,7 +153,7 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
         return _ask_again(message, _held_version(context.state), error, lacks=error.digests)
     except Unreadable as error:
         LOG.warning("The model cannot be read, and is asked for again: %s", error)
-        return _ask_again(message, error.held, error, resolved=True if refers else None)
+        return _ask_again(message, error.held, error)
     wire.offer.withdraw(message.content, wire.offer.KEEP)
     if received is None:
         return handle(message)
@@ -185,7 +180,7 @@ def _from_its_file(received: Received) -> Received:
 
 @functools.lru_cache(maxsize=1)
 def _acknowledgement(held: Held) -> ConfigRecord:
-    return Acknowledgement(version=held.version, digest=held.digest, format=3 if is_fast(held.digest) else None).record()
+    return Acknowledgement(version=held.version, digest=held.digest).record()
 
 
 def _resolved(content: RecordDict, context: Context) -> RecordDict:
@@ -193,10 +188,8 @@ def _resolved(content: RecordDict, context: Context) -> RecordDict:
     return RecordDict({**content, **arrays})
 
 
-def _ask_again(
-    message: Message, held: Held, why: Exception, *, lacks: tuple[str, ...] = (), resolved: Literal[True] | None = None
-) -> Message:
-    resend = Resend(version=held.version, digest=held.digest, why=str(why)[:200], lacks=lacks, resolved=resolved)
+def _ask_again(message: Message, held: Held, why: Exception, *, lacks: tuple[str, ...] = ()) -> Message:
+    resend = Resend(version=held.version, digest=held.digest, why=str(why)[:200], lacks=lacks)
     return Message(RecordDict({RESEND: resend.record()}), reply_to=message)
 
 
@@ -217,7 +210,10 @@ def receive(content: RecordDict, state: RecordDict) -> Received | None:
         if not isinstance(arrays, ArrayRecord):
             raise WireError(f"{header.key[:64]!r} must be an ArrayRecord, got {type(arrays).__name__}")
         arrays, app_dtypes = detach_dtypes(arrays)
-        received = _READERS[header.form](header, arrays, held, state)
+        if header.form is Form.DENSE:
+            raise WireError(f"form must be {Form.REPLICA} or {Form.QUANTISED}, got {header.form}")
+        read = _read_changes if header.form is Form.REPLICA else _read_whole
+        received = read(header, arrays, held, state)
         return replace(received, model=wire.for_app(received.model, app_dtypes)) if app_dtypes else received
     except WireError as error:
         raise Unreadable(str(error), held) from error
@@ -228,27 +224,25 @@ def _read_kept(content: RecordDict) -> Received | None:
     try:
         header = Header.model_validate_json(str(wire.offer.offered(content, wire.offer.KEEP)))
         arrays = content.array_records[header.key]
-        received = _decode_once(header, lambda: _verify([read_model(arrays, header.version)], header))
+        received = _decode_once(header, lambda: [Replica(header.version, wire.npy.shared_model(arrays).views)])
     except (KeyError, ValueError) as error:
         LOG.debug("The model is not kept as a replica: %s", error)
         return None
     return replace(received, model=arrays)
 
 
-def _read_quantised(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
-    if not header.version:
-        return Received(header.key, _unpacked(arrays), held, {})  # keep the old replica: a later message may build on it
+def _read_whole(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
     if held.version < header.base:
         raise WireError(f"the message builds on version {header.base} or a later one, this node holds {held}")
-    return _decode_once(header, lambda: _verify(_changed([arrays], state, held if header.base else NOTHING), header))
+    return _decode_once(header, lambda: _changed([arrays], state, held if header.base else NOTHING))
 
 
 def _unpacked(arrays: ArrayRecord) -> ArrayRecord:
-    with on_cpu():
-        return _QUANTISED.get([], arrays_digest(arrays), lambda: model_record(read_change(arrays, Replica.empty())))
+    """Decode a whole model that the node does not keep, once for all nodes of the process."""
+    return _UNPACKED_MODEL.get([], arrays_digest(arrays), lambda: snapshot_record(read_change(arrays, Replica.empty())))
 
 
-def _read_replica(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
+def _read_changes(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
     # A node whose last reply was lost or late holds a later version than the server knows of.
     is_current = (held.version, held.digest) == (header.version, header.digest)
     ahead = is_current or 0 < header.base < held.version < header.version
@@ -259,7 +253,7 @@ def _read_replica(header: Header, arrays: ArrayRecord, held: Held, state: Record
         changes = [] if is_current else read_changes(arrays, header)[held.version - header.base if ahead else 0 :]
         return _changed(changes, state, held if header.base or ahead else NOTHING)
 
-    return _decode_once(header, lambda: _verify(decoded(), header))
+    return _decode_once(header, decoded)
 
 
 def _changed(changes: Sequence[Mapping[str, Array]], state: RecordDict, base: Held) -> Iterator[Replica]:
@@ -272,54 +266,28 @@ def _changed(changes: Sequence[Mapping[str, Array]], state: RecordDict, base: He
         release_pages(array_records(state)[ARRAYS])
 
 
-def _read_snapshot(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
-    return _decode_once(header, lambda: _verify([read_snapshot(arrays, header.version, header.dtypes)], header))
+_UNPACKED_MODEL: OneSlot[ArrayRecord] = OneSlot()
+_VERSION: OneSlot[Received] = OneSlot()
+"""The version of the model that this process has decoded last. Its digest identifies the content."""
 
 
-_READERS = {Form.QUANTISED: _read_quantised, Form.REPLICA: _read_replica, Form.DENSE: _read_snapshot}
+def _decode_once(header: Header, decode: Callable[[], Iterable[Replica]]) -> Received:
+    """Return the version that a header names, from the parts that ``decode`` gives unless this process has it already."""
+    received = _VERSION.get([], (header.key, header.target), lambda: _verified(decode(), header))
+    return replace(received, kept={ARRAYS: received.model, HELD: private_record(received.kept[HELD])})
 
 
-@dataclass(frozen=True)
-class _Version:
-    """One version of the global model, shared within a process: ``arrays`` to store in node state, ``model`` for the app."""
-
-    arrays: ArrayRecord
-    model: ArrayRecord
-    kept: ConfigRecord  # to store beside the arrays
-
-
-_QUANTISED: OneSlot[ArrayRecord] = OneSlot()
-_VERSION: OneSlot[_Version] = OneSlot()
-
-
-def _decode_once(header: Header, make: Callable[[], _Version]) -> Received:
-    # The digest identifies the content, so a process decodes each version only once.
-    held = header.target
-    version = _VERSION.get([], held, make)
-    return Received(header.key, version.model, held, {ARRAYS: version.arrays, HELD: private_record(version.kept)})
-
-
-def _verify(parts: Iterable[Replica], header: Header) -> _Version:
+def _verified(parts: Iterable[Replica], header: Header) -> Received:
     """Serialise the ``parts`` of a model as they are decoded; `WireError` unless it has the hash in the server's header."""
     wire.npy.forget_model()
     written: dict[str, Array] = {}
-    model_dtypes: list[str] = []
-    with on_cpu():
-        for part in parts:
-            written.update(shared_record(snapshot_record(part)).items())
-            model_dtypes.extend(part.dtypes.values())
+    for part in parts:
+        written.update(shared_record(snapshot_record(part)).items())
     arrays = record_of(written.items())
-    replica = read_snapshot(arrays, header.version, model_dtypes)
-    digest = replica.fast_digest if is_fast(header.digest) else replica.digest
-    if digest != header.digest:
-        raise WireError(f"the message makes {header.target}, this node got {Held(version=replica.version, digest=digest)}")
-    dtypes = narrow_dtypes(replica)
-    kept = Kept(version=header.version, digest=header.digest, dtypes=dtypes)
-    return _Version(arrays, model_record(replica) if dtypes else arrays, kept.record())
-
-
-def _kept_in(state: RecordDict) -> Kept:
-    return Kept.read(upgraded_replica_record(state[HELD]))
+    held = Held(version=header.version, digest=read_snapshot(arrays, header.version).digest)
+    if held != header.target:
+        raise WireError(f"the message makes {header.target}, this node got {held}")
+    return Received(header.key, arrays, held, {ARRAYS: arrays, HELD: Kept(**held.model_dump()).record()})
 
 
 def _held_version(state: RecordDict) -> Held:
@@ -327,7 +295,7 @@ def _held_version(state: RecordDict) -> Held:
     if HELD not in state:
         return NOTHING
     try:
-        kept = _kept_in(state)
+        kept = Kept.read(upgraded_replica_record(state[HELD]))
     except WireError as error:
         LOG.warning("Replica dropped, of another format than this version's: %s", error)
         return NOTHING
@@ -341,4 +309,4 @@ def _replica_in(state: RecordDict, held: Held) -> Replica:
     arrays = state.get(ARRAYS)
     if not isinstance(arrays, ArrayRecord):
         raise WireError("the replica is gone")
-    return read_snapshot(arrays, held.version, _kept_in(state).dtypes)
+    return upgraded_replica(read_snapshot(arrays, held.version), state[HELD])

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 from flwr.app import Array, ConfigRecord
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.compressors.coding.values import narrowed
 from flwr_robustcomp.compressors.packing.packing import Span
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES
+from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.migrations.payloads import (
     ARRAYWISE_2,
     MASKED_DRIVE,
@@ -17,19 +21,37 @@ from flwr_robustcomp.migrations.payloads import (
     upgraded_masked_drive,
     upgraded_random_k,
 )
+from flwr_robustcomp.wire.downlink.replica import Replica
 from flwr_robustcomp.wire.packed import IDENTITY
 
-__all__ = ["upgraded_replica_record", "upgraded_update"]
+__all__ = ["upgraded_replica", "upgraded_replica_record", "upgraded_update"]
 
 
 def upgraded_replica_record(record: object) -> object:
-    """Return the record that describes a node's replica in format 2.
+    """Return the record that describes a node's replica in format 2, without the ``dtypes`` that `upgraded_replica` reads."""
+    if not isinstance(record, ConfigRecord) or not (record.get("format") == 1 or "dtypes" in record):
+        return record
+    fields = {name: value for name, value in record.items() if name != "dtypes"}
+    if fields.get("format") == 1:
+        fields["format"] = 2
+    return ConfigRecord(fields)
 
-    Up to 0.9.0, format 1 stored every half type as float32. Format 2 allows that too, so the arrays stay as they are.
+
+def upgraded_replica(replica: Replica, record: Mapping[str, Any]) -> Replica:
+    """Return a stored replica in the model's dtypes; `WireError` if the ``record`` that describes it does not fit.
+
+    Up to 0.9.0, half types were stored as float32, and the record had the ``dtypes`` of the model's floating arrays.
     """
-    if isinstance(record, ConfigRecord) and record.get("format") == 1:
-        return ConfigRecord({**record, "format": 2})
-    return record
+    dtypes = record.get("dtypes")
+    if not dtypes:
+        return replica
+    if not isinstance(dtypes, list) or len(dtypes) != len(replica.values):
+        raise WireError(f"dtypes must be {len(replica.values)} names")
+    values = dict(replica.values)
+    for name, dtype in zip(replica.values, dtypes, strict=True):
+        if dtype in DTYPE_NAMES:
+            values[name] = narrowed(values[name], dtype)
+    return Replica(replica.version, values)
 
 
 def upgraded_update(array: Array, span: Span, shapes: Sequence[tuple[int, ...]]) -> tuple[Array, Span]:

@@ -1,4 +1,4 @@
-"""The version handshake: a server asks which release of this package a node runs, and each side refuses one that is too old."""
+"""The version handshake: a server asks which release of this package a node runs, and refuses one that is too old."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import re
 from flwr.app import RecordDict
 
 from flwr_robustcomp._internal.version import __version__
-from flwr_robustcomp.errors import ConfigurationError, WireError
+from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire import offer
 from flwr_robustcomp.wire.flower.containers import config_in, config_of
 
-__all__ = ["KEY", "OLDEST", "RECORD", "answer", "check_node", "check_server", "is_asked", "is_older", "is_too_old"]
+__all__ = ["KEY", "OLDEST", "RECORD", "answer", "check_node", "is_asked", "is_older", "is_too_old"]
 
 KEY = "robustcomp.tell-release"
 """The config key that the server sets to true, in any ConfigRecord of a request, to ask for the node's package version."""
@@ -51,17 +51,6 @@ def check_node(content: RecordDict) -> None:
         theirs = ".".join(map(str, _reported(content)))
         raise WireError(
             f"it runs flwr_robustcomp {theirs}, and the server's {__version__} needs {OLDEST} or later: upgrade the node"
-        )
-
-
-def check_server(content: RecordDict) -> None:
-    """Raise `ConfigurationError` if a request shows that its server is too old.
-
-    A server does not name its release. Only one gives itself away, by offering folds as a single number.
-    """
-    if type(offer.offered(content, offer.FOLDS)) is int:
-        raise ConfigurationError(
-            f"the server runs flwr_robustcomp 0.8.0, and this node's {__version__} needs {OLDEST} or later: upgrade the server"
         )
 
 

@@ -1,37 +1,27 @@
 """The instruction to round rows of the replica to seven significant bits, after which `deflated` takes ten bits per entry.
 
-The error is relative, so signs, zeros and tiny rows survive. Version 1 rounds all rows, and has two more kinds, which servers
-and checkpoints of release 1.0.0 use. Version 2 is a mask of the rows.
+The error is relative, so signs, zeros and tiny rows survive. Version 1 rounds all rows, and version 2 is a mask of the rows.
 """
 
 from __future__ import annotations
 
 import math
-from enum import IntEnum
 
 import numpy as np
 from flwr.app import Array
 
-from flwr_robustcomp.compressors.coding.inflate import inflate
 from flwr_robustcomp.compressors.coding.masks import Mask
-from flwr_robustcomp.compressors.coding.values import Values, bands, narrowed, numpy_dtype
-from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, working_name
+from flwr_robustcomp.compressors.coding.values import Values, bands, narrowed
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.wire.npy import MAX_SIDES
 
-__all__ = ["STYPES", "as_rows", "nearest", "read", "write"]
+__all__ = ["ALL_ROWS", "STYPES", "as_rows", "nearest", "read", "write"]
 
 _WHOLE = "robustcomp/rounded/1"
 _ROWS = "robustcomp/rounded/2"
 STYPES = (_WHOLE, _ROWS)
-
-
-class _Kind(IntEnum):
-    """The first byte in version 1. A zlib stream of byte planes follows."""
-
-    VALUES = 0  # the rounded values
-    ROUND = 1  # no stream: the node rounds its current array
-    REST = 2  # the lower 17 bits of each float32, which make a rounded array exact
+ALL_ROWS = b"\x01"
+"""The bytes of version 1."""
 
 
 def as_rows(values: Values) -> Values:
@@ -68,60 +58,26 @@ def _float_bits(values: Values) -> Values:
 def write(shape: tuple[int, ...], dtype: str, rows: Mask) -> Array:
     """Return the Array that tells a node to round some ``rows`` of its own copy."""
     if rows.all():
-        return Array(dtype, shape, _WHOLE, bytes([_Kind.ROUND]))
+        return Array(dtype, shape, _WHOLE, ALL_ROWS)
     return Array(dtype, shape, _ROWS, np.packbits(rows).tobytes())
 
 
-def read(array: Array, old: Values | None = None) -> Values:
-    """Decode an untrusted Array of the rounding downlink codec to its dtype; `WireError` if it is invalid.
-
-    ``old`` is the node's current copy of the array, needed if the Array modifies it instead of replacing it. A Huffman code
-    needs at least one bit per symbol, so the received size bounds the memory allocated.
-    """
+def read(array: Array, old: Values | None) -> Values:
+    """Return the node's ``old`` values, rounded as an untrusted Array says; `WireError` if it does not fit them."""
     shape = tuple(array.shape)
-    data = array.data
-    if array.dtype not in DTYPE_NAMES or not 0 < len(shape) <= MAX_SIDES or not all(type(n) is int and n > 0 for n in shape):
-        raise WireError(f"a rounded array must have entries and a floating dtype, got {shape[:8]} of {array.dtype[:32]!r}")
-    size = math.prod(shape)
-    if old is not None and (old.shape, working_name(old.dtype.name)) != (shape, working_name(array.dtype)):
+    if old is None or not old.size or array.dtype not in DTYPE_NAMES:
+        raise WireError(f"only a floating array that the node holds is rounded, got {shape[:8]} of {array.dtype[:32]!r}")
+    if (old.shape, dtype_name(old.dtype)) != (shape, array.dtype):
         raise WireError(f"a rounded array must be {old.shape[:8]} of {old.dtype}, got {shape[:8]} of {array.dtype}")
-    values: Values
-    if array.stype == _ROWS:
-        values = _rounded_rows(old, data)
-    elif data[:1] == bytes([_Kind.VALUES]):
-        values = _joined(_planes(data, 2, size), array.dtype)
-    elif old is not None and data == bytes([_Kind.ROUND]):
-        values = nearest(old)
-    elif old is not None and array.dtype == "float32" and data[:1] == bytes([_Kind.REST]):
-        low, middle, negative = (plane.astype(np.int32) for plane in _planes(data, 3, size))
-        values = (old.view(np.int32).ravel() + (low | middle << 8) - (negative << 16)).view(np.float32)
-    else:
-        raise WireError(f"{len(data)} bytes of kind {list(data[:1])} are no rounded array of the shape {shape[:8]}")
-    result = narrowed(values, array.dtype)
-    if not np.isfinite(result).all() or (result is not values and (result != values).any()):
+    values = nearest(old, _read_rows(array, len(as_rows(old))))
+    if not np.isfinite(values).all():
         raise WireError(f"a rounded array must hold finite numbers of {array.dtype}")
-    return result.reshape(shape)
+    return values
 
 
-def _rounded_rows(old: Values | None, mask: bytes) -> Values:
-    if old is None or len(mask) != math.ceil(len(as_rows(old)) / 8):
-        raise WireError(f"{len(mask)} bytes are no mask of the rows of an array that the node holds")
-    rows = np.unpackbits(np.frombuffer(mask, np.uint8), count=len(as_rows(old)))
-    return nearest(old, rows.astype(np.bool_))
-
-
-def _joined(planes: Values, dtype: str) -> Values:
-    """Join the two planes of `_Kind.VALUES` to float32, or to bfloat16 for an array of that ``dtype``."""
-    exponent, rest = planes
-    wanted = numpy_dtype(dtype if dtype == "bfloat16" else "float32")
-    entries = np.zeros((exponent.size, wanted.itemsize), np.uint8)
-    entries[:, -2] = exponent << 7 | rest & 0x7F
-    entries[:, -1] = rest & 0x80 | exponent >> 1
-    return entries.reshape(-1).view(wanted)
-
-
-def _planes(data: bytes, count: int, size: int) -> Values:
-    total = count * size
-    if total > 8 * len(data):
-        raise WireError(f"a rounded array of {len(data)} bytes has at most {8 * len(data) // count} entries, got {size}")
-    return inflate(memoryview(data)[1:], total, "a rounded array").reshape(count, size)
+def _read_rows(array: Array, count: int) -> Mask:
+    if array.stype == _WHOLE and array.data == ALL_ROWS:
+        return np.ones(count, np.bool_)
+    if array.stype == _ROWS and len(array.data) == math.ceil(count / 8):
+        return np.unpackbits(np.frombuffer(array.data, np.uint8), count=count).astype(np.bool_)
+    raise WireError(f"{len(array.data)} bytes are no mask of {count} rows")

@@ -13,43 +13,27 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import to_arrays, wire
 from flwr_robustcomp.clients.incoming import Unreadable, receive
-from flwr_robustcomp.compressors import COMPRESSORS, Drive, Eden
+from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.wire.downlink import Form
-from flwr_robustcomp.wire.downlink.records import HEADER, Header, Held, array_bytes, change_record, snapshot_record
-from flwr_robustcomp.wire.downlink.replica import Replica, change_to
+from flwr_robustcomp.wire.downlink.records import HEADER, Header, array_bytes
+from tests.support.downlink_messages import Server
 
-MODEL = {"w": torch.linspace(-1, 1, 600).reshape(20, 30), "h": torch.ones(70).half(), "n": torch.tensor(3)}
+MODEL = {"w": torch.linspace(-1, 1, 6000).reshape(200, 30), "h": torch.ones(70).half(), "n": torch.tensor(3)}
 MOVED = {**MODEL, "w": MODEL["w"] * 1.5, "n": torch.tensor(4)}
 
 
 def _messages() -> tuple[dict[str, RecordDict], RecordDict]:
     """Return one honest message of each form, and the state of a node that holds version 1."""
-    first = Replica.empty().after(change_to(MODEL, Replica.empty(), Eden(bits=8), ()))
-    change = change_to(MOVED, first, Drive().for_round(2), ())
-    second = first.after(change)
-    one, two = (Held(version=r.version, digest=r.digest) for r in (first, second))
-    shot = change_record(change_to(MODEL, Replica.empty(), Eden(bits=4), ()))
-    start = change_record(change_to(MODEL, Replica.empty(), Eden(bits=8), ()), 1)
-    dense = Header(form=Form.DENSE, key="arrays", version=2, digest=two.digest, dtypes=("float32", "float16", ""))
-
-    def told(header: Header, arrays: ArrayRecord) -> RecordDict:
-        return RecordDict({"arrays": arrays, HEADER: header.record()})
-
-    state = RecordDict()
-    begun = receive(told(Header.between("arrays", Held(), one), start), state)
+    server = Server()
+    messages = {"first": server.next(MODEL), "change": server.next(MOVED), "whole": server.whole()}
+    begun = receive(messages["first"], RecordDict())
     assert begun is not None
-    state.update(begun.kept)
-    return {
-        "first": told(Header.between("arrays", Held(), one), start),
-        "change": told(Header.between("arrays", one, two), change_record(change, 2)),
-        "quantised": told(Header(form=Form.QUANTISED, key="arrays"), shot),
-        "dense": told(dense, snapshot_record(second)),
-    }, state
+    return messages, RecordDict(dict(begun.kept))
 
 
 MESSAGES, STATE = _messages()
 STYPES = [*(f"robustcomp/{name}/1" for name in COMPRESSORS), "numpy.ndarray", "robustcomp/zip/1", "robustcomp/drive+eden/1", ""]
-SHAPES: list[tuple[int, ...]] = [(), (0,), (-20, -30), (2**62, 4), (30, 20), (600,), (10**9,), (20, 30, 1)]
+SHAPES: list[tuple[int, ...]] = [(), (0,), (-20, -30), (2**62, 4), (30, 200), (6000,), (10**9,), (200, 30, 1)]
 LABELS = ["w", "1:w", "2:w", "3:h", ":", "02:w", "-1:w", "9" * 40 + ":w", "2:" + "w" * 999]
 VALUES: list[Any] = [-1, 0, 1, 2, 3, 2**40, "", "0" * 16, "x" * 99, 1.5, True, ["w"], [], b"1"]
 
@@ -88,7 +72,7 @@ def spoilt(draw: st.DrawFn) -> tuple[str, RecordDict]:
 
 
 @given(spoilt(), st.booleans())
-@example(("dense", RecordDict({HEADER: ConfigRecord({})})), True)
+@example(("whole", RecordDict({HEADER: ConfigRecord({})})), True)
 def test_a_spoilt_message_is_read_or_asked_for_again(told: tuple[str, RecordDict], holds: bool) -> None:
     name, content = told
     state = RecordDict(dict(STATE) if holds else {})
@@ -102,17 +86,17 @@ def test_a_spoilt_message_is_read_or_asked_for_again(told: tuple[str, RecordDict
         received = None
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    came = array_bytes(content) + array_bytes(MESSAGES["dense"])
+    came = array_bytes(content) + array_bytes(MESSAGES["first"])
     assert peak < 200 * came + 2_000_000, f"{name}: {peak} bytes for {came}"
     assert dict(state) == before
     if received is not None:
         assert all(not wire.is_packed(array) for array in received.model.values())
 
 
-@pytest.mark.parametrize("codec", sorted({"top-k", "low-rank", "spherical-net", "qsgd", "rotated-quantizer", "sparse-ternary"}))
-def test_a_whole_model_comes_by_compressors_whose_bytes_bound_it(codec: str) -> None:
+@pytest.mark.parametrize("codec", ["arraywise", "eden", "top-k", "low-rank"])
+def test_a_whole_model_comes_by_no_compressor(codec: str) -> None:
     arrays = ArrayRecord({"w": Array("float32", (2**40,), f"robustcomp/{codec}/1", bytes(64))})
-    content = RecordDict({"arrays": arrays, HEADER: Header(form=Form.QUANTISED, key="arrays").record()})
+    content = RecordDict({"arrays": arrays, HEADER: Header(form=Form.QUANTISED, key="arrays", version=1).record()})
     with pytest.raises(Unreadable):
         receive(content, RecordDict())
 

@@ -10,14 +10,12 @@ from flwr.clientapp import ClientApp
 from flwr_robustcomp import from_arrays, to_arrays
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.clients.incoming import ARRAYS, Unreadable, receive, with_model
-from flwr_robustcomp.compressors import Drive, Eden
-from flwr_robustcomp.wire.downlink import Form
-from flwr_robustcomp.wire.downlink.records import HEADER, HELD, RESEND, Header, Held, Resend, change_record
-from flwr_robustcomp.wire.downlink.replica import Replica, change_to
+from flwr_robustcomp.compressors import Drive
+from flwr_robustcomp.wire.downlink.records import HEADER, HELD, RESEND, Acknowledgement, Header, Held, Resend
 from tests.support.apps import Model, gaussian_model, node
 from tests.support.downlink_messages import Server, content, message
 
-MODEL = {"weight": torch.linspace(-1, 1, 900).reshape(30, 30), "bias": torch.ones(3), "count": torch.tensor(5)}
+MODEL = {"weight": torch.linspace(-1, 1, 4900).reshape(70, 70), "bias": torch.ones(3), "count": torch.tensor(5)}
 
 
 def other(scale: float) -> Model:
@@ -50,11 +48,11 @@ def test_handlers_see_a_dense_model_and_nothing_else(kind: str) -> None:
     server, context = Server(), node()
     for scale in (1.0, 2.0, 2.5):
         reply = app(message(server.next(other(scale)), kind), context)
-        assert Held.read(reply.content[HELD]) == server.held
+        assert Acknowledgement.read(reply.content[HELD]).held == server.held
         assert sorted(seen[-1]) == ["arrays", "config"]
         found = _model(seen[-1])
         assert [*found] == [*MODEL]
-        assert all(torch.equal(found[name], tensor) for name, tensor in server.replica.model().items())
+        assert all(torch.equal(found[name], tensor) for name, tensor in server.replica.arrays.items())
     assert not torch.equal(found["weight"], other(2.5)["weight"]), "it was not compressed"
 
 
@@ -67,19 +65,8 @@ def test_updates_are_taken_against_what_the_node_got() -> None:
     assert not residual.numpy().any(), "x = v - w_local is zero for a node that changes nothing"
 
 
-def test_a_model_of_a_few_bits_is_kept_by_nobody() -> None:
-    app, seen = _app()
-    change = change_to(MODEL, Replica.empty(), Eden(bits=4), ())
-    context = node()
-    reply = app(message(content(Header(form=Form.QUANTISED, key="arrays"), change_record(change))), context)
-    assert Held.read(reply.content[HELD]) == Held()
-    assert ARRAYS not in context.state
-    gap = _model(seen[0])["weight"] - MODEL["weight"]
-    assert 0 < float(gap.norm()) < 0.11 * float(MODEL["weight"].norm())
-
-
 @pytest.mark.parametrize("state", ["lost", "other format", "other dtype", "arrays lost"])
-def test_a_state_that_does_not_fit_asks_again_and_takes_a_dense_one(state: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_state_that_does_not_fit_asks_again_and_takes_a_whole_model(state: str, caplog: pytest.LogCaptureFixture) -> None:
     app, seen = _app()
     server, context = Server(), node()
     app(message(server.next(MODEL)), context)
@@ -98,7 +85,7 @@ def test_a_state_that_does_not_fit_asks_again_and_takes_a_dense_one(state: str, 
     assert Resend.read(reply.content[RESEND]).why
     assert len(seen) == 1, "the app was asked all the same"
     assert "asked for again" in caplog.text
-    app(message(server.snapshot()), context)
+    app(message(server.whole()), context)
     assert torch.equal(_model(seen[-1])["weight"], server.replica.arrays["weight"])
     app(message(server.next(other(4.0))), context)
     assert torch.equal(_model(seen[-1])["weight"], server.replica.arrays["weight"])
@@ -155,6 +142,7 @@ def test_nodes_of_a_process_share_a_version() -> None:
     [
         ("format", 4, "format"),
         ("form", "sparse", "form"),
+        ("form", "dense", "form"),
         ("key", "weights", "'weights' must be an ArrayRecord"),
         ("base", 5, "builds on version 5"),
         ("version", 0, "version must be 1 to"),
@@ -175,14 +163,6 @@ def test_a_lying_header_is_one_line(field: str, value: int | str, said: str) -> 
         receive(told, context.state)
     assert error.value.held == first.held
     assert "\n" not in str(error.value)
-
-
-def test_an_array_of_too_many_sides_is_one_line() -> None:
-    told = Server().next({"w": MODEL["weight"]})
-    (array,) = told.array_records["arrays"].values()
-    array.shape = (1,) * 70 + (30, 30)
-    with pytest.raises(Unreadable, match="must have a shape"):
-        receive(told, RecordDict())
 
 
 def test_whoever_holds_a_version_can_build_the_first_one_anew() -> None:

@@ -18,9 +18,7 @@ from flwr_robustcomp.migrations.transport import upgrade_transport
 from flwr_robustcomp.strategies.bits.controller import BitRate
 from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer
 from flwr_robustcomp.strategies.downlink.forms import Nodes
-from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedDeltaBuffer
-from flwr_robustcomp.wire.downlink.config import negotiated_replica
-from flwr_robustcomp.wire.downlink.records import HEADER, HELD, Header, Held
+from flwr_robustcomp.wire.downlink.records import HEADER, HELD, Header
 from flwr_robustcomp.wire.downlink.replica import fingerprint
 from flwr_robustcomp.wire.rounded import nearest
 from tests.releases import folded, stored
@@ -28,9 +26,21 @@ from tests.releases.conftest import HERE, V2, V8, since, unpack
 from tests.support.federation import noise, record, values
 
 NODES, CHECKSUMS, CHANGES, VERSION = (f"robustcomp.downlink.{name}" for name in ("nodes", "checksums", "changes", "version"))
+REPLICA = "robustcomp.downlink.replica"
 BITS, UPDATES = "robustcomp.bits", "robustcomp.stage.comparison.updates"
 
-DROPPED = {"unfolded", "coded_at", "folded_at", "keeps_up", "frozen", "frozen_rounded"}
+DROPPED = {
+    "unfolded",
+    "coded_at",
+    "folded_at",
+    "keeps_up",
+    "frozen",
+    "frozen_rounded",
+    "model",
+    "older",
+    "needs_dense",
+    "dtypes",
+}
 """The fields that end with the migration."""
 
 
@@ -63,12 +73,13 @@ def test_every_field_of_the_downlink_is_saved_again(name, tmp_path):
     assert paths
     for path in paths:
         before, state = as_stored(path)["strategy"], read_snapshot(path).records["strategy"]
-        ring = NegotiatedDeltaBuffer(negotiated_replica()) if CHECKSUMS in before else DeltaBuffer(Downlink())
-        ring = ring.load(state)
+        if CHECKSUMS not in before:
+            continue
+        ring = DeltaBuffer(Downlink()).load(state)
         after = {**ring.save(), **Nodes.load(state).save()}
-        for key in (key for key in before if key.startswith("robustcomp.downlink.")):
+        for key in (key for key in before if key.startswith("robustcomp.downlink.") and key != "robustcomp.downlink.debts"):
             for field, value in before[key].items():
-                if (key, field) == (CHECKSUMS, "format"):
+                if field == "format":
                     assert after[key][field] == 3
                 elif isinstance(value, Array):
                     assert after[key][field] == value or value.stype == ARRAYWISE_2
@@ -76,20 +87,35 @@ def test_every_field_of_the_downlink_is_saved_again(name, tmp_path):
                     assert sorted(after[key][field]) == sorted(value)
                 elif field in DROPPED:
                     assert field not in after[key]
+                elif (key, field) == (VERSION, "version"):  # a change may be added
+                    assert after[key][field] - value in (0, 1)
+                elif key == VERSION:
+                    assert after[key][field][: len(value)] == value
                 elif (key, field) != (CHECKSUMS, "arrays") or min(value, default=0) >= 2**32:
-                    assert after[key].get("needs_dense" if field == "older" else field, []) == value, (path, key, field)
+                    assert after[key].get(field, []) == value, (path, key, field)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", since(V2))
+def test_the_model_takes_the_place_of_a_replica_that_rounded_frozen_arrays(name, tmp_path):
+    unpack(name, "stored", tmp_path)
+    path = tmp_path / "checkpoints/replica/checkpoint.npz"
+    assert REPLICA in as_stored(path)["strategy"]
+    state = read_snapshot(path).records["strategy"]
+    assert DeltaBuffer(Downlink()).load(state).replica.version == 0
+    assert {node.version for node in Nodes.load(state).by_id.values()} == {0}
 
 
 def test_the_fields_that_no_frozen_checkpoint_fills_arrive():
-    nodes = {"model": "", "nodes": [7, 8], "versions": [2, 3], "seen": ["train 7"], "blind": ["evaluate 8"]}
+    nodes = {"nodes": [7, 8], "versions": [2, 3], "seen": ["train 7"], "blind": ["evaluate 8"]}
     checksums = {"decaying": ["b"], "signs": [1, -1], "gap": 0.5, "rounded_at": 2}
-    state = RecordDict({NODES: ConfigRecord(nodes | {"older": [7], "rounded_for": [8], "unfolded": [7]})})
+    state = RecordDict({NODES: ConfigRecord(nodes | {"model": "", "older": [7], "rounded_for": [8], "unfolded": [7]})})
     state[CHECKSUMS] = ConfigRecord(
         checksums | {"frozen": ["a"], "frozen_rounded": True, "keeps_up": False, "coded_at": 3, "folded_at": 3}
     )
     upgrade_transport({"strategy": state}, {})
-    assert dict(Nodes.load(state).save()[NODES]) == nodes | {"format": 2, "needs_dense": [7], "rounded_for": [8]}
-    ring = NegotiatedDeltaBuffer(negotiated_replica())
+    assert dict(Nodes.load(state).save()[NODES]) == nodes | {"format": 3, "rounded_for": [8]}
+    ring = DeltaBuffer(Downlink())
     ring = ring.load(state)
     assert dict(ring.save()[CHECKSUMS]) == checksums | {"format": 3}
 
@@ -98,8 +124,8 @@ def test_frozen_rows_that_a_release_has_rounded_become_exact():
     model = {"w": noise(0), "frozen": noise(1)}
     copies = {name: nearest(array) for name, array in model.items()}
     copies["w"][:10] += 0.1  # these rows train
-    ring = NegotiatedDeltaBuffer(negotiated_replica())
-    ring.follow(wire.shared_tensors(record(copies)), None, 0, ())
+    ring = DeltaBuffer(Downlink())
+    ring.follow(wire.shared_tensors(record(copies)), None, 0, (), {})
     state, first = ring.save(), ring.held
     state[CHECKSUMS] = ConfigRecord({"format": 2, "lossy": [*model], "rounded_at": 1, "frozen_rounded": True})
     upgrade_transport({"strategy": state, "model": RecordDict({"arrays": record(model)})}, {})
@@ -108,6 +134,19 @@ def test_frozen_rows_that_a_release_has_rounded_become_exact():
     header = Header.between("arrays", first, ring.held)
     received = values(receive(RecordDict({"arrays": ring.chain(first), HEADER: header.record()}), node).model)
     np.testing.assert_equal(received, {"w": np.concatenate([copies["w"][:10], model["w"][10:]]), "frozen": model["frozen"]})
+
+
+def test_a_node_whose_change_is_no_longer_read_gets_the_model_and_the_next_one_its_change():
+    ring = DeltaBuffer(Downlink())
+    for seed in range(3):
+        ring.follow(wire.shared_tensors(record({"w": noise(seed)})), None, 2**30, {1}, {})
+    state = ring.save()
+    state[CHECKSUMS] = ConfigRecord({"format": 2})
+    state[CHANGES]["2:w"] = Array("float32", noise(0).shape, "robustcomp/rounded/1", b"\2" + zlib.compress(b""))
+    upgrade_transport({"strategy": state}, {})
+    loaded = ring.load(state)
+    assert loaded.chain(loaded.at(1)) is None
+    assert loaded.chain(loaded.at(2)) == ring.chain(ring.at(2))
 
 
 def test_a_crc_still_tells_which_arrays_have_changed():
@@ -147,13 +186,13 @@ def test_a_truncated_folded_payload_is_refused(below_one_bit, size):
 
 def test_a_node_that_is_behind_gets_the_very_replica_from_converted_changes(below_one_bit):
     assert as_stored(below_one_bit)["strategy"][CHANGES]["3:tall"].stype == ARRAYWISE_2
-    ring = NegotiatedDeltaBuffer(negotiated_replica())
+    ring = DeltaBuffer(Downlink())
     ring = ring.load(read_snapshot(below_one_bit).records["strategy"])
     initial = ArrayRecord({name: Array(np.zeros(shape, np.float32)) for name, shape in folded.SHAPES.items()})
     node = RecordDict({ARRAYS: initial, HELD: ConfigRecord({**ring.at(1).record(), "format": 1})})
     header = Header.between("arrays", ring.at(1), ring.held)
     received = receive(RecordDict({"arrays": ring.chain(ring.at(1)), HEADER: header.record()}), node)
-    assert received.held == Held(version=3, digest=as_stored(below_one_bit)["strategy"][VERSION]["digests"][-1])
+    np.testing.assert_equal(values(received.model), values(as_stored(below_one_bit)["strategy"][REPLICA]))
 
 
 def test_the_last_updates_are_the_nodes_steps(below_one_bit):

@@ -1,11 +1,11 @@
-"""The code of a release, in a process of its own, trains with the current code or is told to upgrade."""
+"""The nodes of a release, in a process of their own, train with the current server or are told to upgrade."""
 
 import pytest
 
 from flwr_robustcomp import ConfigurationError, __version__
 from flwr_robustcomp.wire.release import OLDEST
 from tests.releases import peer
-from tests.releases.conftest import BESIDE, PEERS, V1, V3, V8, V9, sample_since
+from tests.releases.conftest import BESIDE, PEERS, V1, V3, V9, sample_since
 
 pytestmark = BESIDE
 
@@ -16,27 +16,19 @@ TABLES = {
     "initial arrays": ("downlink.initial_arrays = true", {"robustcomp/reference/1"}),
     "four bits": ("bits = 4", {"robustcomp/arraywise/1"}),
     "dense": ('compressor = "eden"', {"robustcomp/non-zeros+eden/2"}),
-    "replica": (REPLICA, {"robustcomp/eden/1", "downlink 1"}),
-    "quantised": ('downlink = "quantised"', {"robustcomp/eden/1", "downlink 1"}),
+    "replica": (REPLICA, {"robustcomp/arraywise/1", "downlink 3"}),
 }
 """Each run config, with what must cross the pipe, so that no run passes by falling back to another form."""
 
 TOO_OLD = sorted({V9, *sample_since(V3)} - {*PEERS})
 """The releases that are too old, and name themselves."""
 
-either_server = pytest.mark.parametrize("server", ["old server", "new server"])
 
-
-def serve(other, server, *arguments):
-    return other.serve(*arguments) if server == "new server" else other.call("serve", *arguments)
-
-
-@either_server
 @pytest.mark.parametrize("name", TABLES)
 @pytest.mark.parametrize("other", PEERS)
-def test_the_federation_trains_and_every_node_gets_the_model(running, other, name, server):
+def test_the_federation_trains_and_every_node_gets_the_model(running, other, name):
     table, forms = TABLES[name]
-    run = serve(running(other), server, table, 3, 4)
+    run = running(other).serve(table, 3, 4)
     assert run["faults"] == []
     assert run["server"] < 0.4
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
@@ -46,17 +38,16 @@ def test_the_federation_trains_and_every_node_gets_the_model(running, other, nam
     assert bool(run["resent"][0]) == (is_deflated or name == "initial arrays")  # which no node has
 
 
-@either_server
 @pytest.mark.parametrize(("bits", "dtype"), [('"auto"', "float32"), ("0.25", "bfloat16"), ("2", "bfloat16")])
 @pytest.mark.parametrize("other", PEERS)
-def test_it_trains_below_one_bit_and_in_bfloat16(running, other, bits, dtype, server):
-    run = serve(running(other), server, f"bits = {bits}", 3, 12, "", dtype == "bfloat16")
+def test_it_trains_below_one_bit_and_in_bfloat16(running, other, bits, dtype):
+    run = running(other).serve(f"bits = {bits}", 3, 12, "", dtype == "bfloat16")
     assert len(run["faults"]) <= 1
     assert all("overshoots" in fault for fault in run["faults"])  # the nodes train in all directions
     assert run["server"] < 0.25
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
     assert run["dtypes"] == [f"torch.{dtype}"]
-    assert [bool(nodes) for nodes in run["resent"]] == [server == "new server"] + [False] * 11  # the deflated first model
+    assert [bool(nodes) for nodes in run["resent"]] == [True] + [False] * 11  # the deflated first model
     assert ("robustcomp/arraywise/3" in run["forms"]) == (bits != "2")
 
 
@@ -84,9 +75,3 @@ def test_a_node_that_names_no_release_and_sends_a_former_format_is_named_once(ru
     assert run["rejected"] == [[0]] * 4
     (line,) = (line for line in caplog.messages if "older release" in line)
     assert all(part in line for part in (str(run["ids"][0]), __version__, OLDEST))
-
-
-def test_a_node_refuses_a_server_that_shows_itself_to_be_too_old(running):
-    run = running(V8).call("serve", "bits = 0.25", 1, 1)
-    assert run["rejected"] == [[0]]
-    assert all(part in run["faults"][0] for part in (running(V8).call("version"), __version__, "upgrade the server"))

@@ -1,8 +1,8 @@
-"""Payloads, replies and downlink messages that a release which is still a peer sent are read as it read them."""
+"""Payloads and replies that a release which is still a peer sent are read as it read them."""
 
 import pytest
 import torch
-from flwr.app import Message, RecordDict
+from flwr.app import Message
 
 from flwr_robustcomp import wire
 from tests.releases import stored
@@ -42,6 +42,8 @@ def test_every_codec_decodes_under_the_same_configuration(release):
 @pytest.mark.slow
 def test_a_new_server_makes_the_same_model_of_old_clients(release):
     for name, federation in release.federations.items():
+        if "downlink" in federation["table"]:  # their nodes trained from a model that no downlink sends any more
+            continue
         model, reports = stored.federate(federation["table"], replay(federation, range(stored.NODES)))
         assert not any(report.rejected or report.skipped for report in reports), name
         assert model == pytest.approx(federation["model"], abs=1e-4), name
@@ -53,12 +55,3 @@ def test_old_and_new_clients_train_in_one_round(release):
         if "downlink" not in federation["table"]:  # stored replies name the replica of the stored run
             _, reports = stored.federate(federation["table"], replay(federation, (0, 1)))
             assert not any(report.rejected or report.skipped for report in reports), name
-
-
-@pytest.mark.slow
-def test_a_new_client_receives_the_same_model_from_an_old_server(release):
-    for name, federation in release.federations.items():
-        state = RecordDict()
-        for request, old_reply in zip(federation["requests"], federation["replies"][0], strict=True):
-            reply = stored.answer(stored.from_text(request), federation["table"], state, {"partition-id": 0})
-            assert reply["metrics"]["received"] == pytest.approx(stored.from_text(old_reply)["metrics"]["received"]), name

@@ -32,7 +32,9 @@ _SINCE_0_10 = (
     r"call \.strategies:RobustLearningRate the default of threshold ",
 )
 
-CHANGED = {V10: _SINCE_0_10}
+_ONE_DOWNLINK = (r"\w+ \.:Downlink ", r"registry downlinks quantised ")
+
+CHANGED = {release: _ONE_DOWNLINK for release in PEERS} | {V10: (*_SINCE_0_10, *_ONE_DOWNLINK)}
 """The breaks since each release. docs/guide/upgrade.md has a step for each that the manual showed."""
 
 MASKED_DRIVE = r".*MaskedDrive"

@@ -1,5 +1,7 @@
 """A node that is upgraded in the middle of a run goes on from the state that its release has written."""
 
+import hashlib
+
 import pytest
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
@@ -8,10 +10,11 @@ from flwr_robustcomp import to_arrays
 from flwr_robustcomp.clients import incoming
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD, Header, Held
+from flwr_robustcomp.wire.downlink.replica import Replica
+from flwr_robustcomp.wire.npy import stored_bytes
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 from tests.releases import peer, stored
 from tests.releases.conftest import BESIDE, PEERS, V2, V8, V9, sample_since
-from tests.support.federation import Federation
 
 pytestmark = BESIDE
 
@@ -35,25 +38,27 @@ def our_answer(state, table, content):
     ("name", "dtype"), [*((name, torch.float32) for name in sample_since(V2)), (V9, torch.float16), (PEERS[0], torch.float16)]
 )
 def test_the_replica_keeps_its_version_digest_dtypes_and_values(running, name, dtype):
-    def on_their_node(message, context, call_next):
-        first.append(message.content.copy())
-        return peer.configured_mod(message, context, call_next)
-
-    first, other = [], running(name)
-    federation = Federation(lambda model, node, round_: model, mod=on_their_node, nodes=2, downlink="replica")
-    federation.run({name: x.to(dtype).numpy() for name, x in MODEL.items()}, 1)
+    model, other = {name: x.to(dtype) for name, x in MODEL.items()}, running(name)
+    held = Held(version=1, digest=former_digest(model))
+    first = request(1, **{HEADER: ConfigRecord({**Header.between("arrays", Held(), held).record(), "format": 1})})
+    first["arrays"] = to_arrays({f"1:{key}": x for key, x in model.items()})
     other.call("reset")
-    held = Held.read(their_answer(other, 'downlink = "replica"', first[0])[HELD])
+    assert Held.read(their_answer(other, 'downlink = "replica"', first)[HELD]) == held
     state = stored.from_text(other.call("state_of", 1))
-    assert state[HELD]["format"] == (2 if name in PEERS else 1) and held.version == 1
+    assert state[HELD]["format"] == (2 if name in PEERS else 1)
 
-    incoming._VERSION.clear()  # this process has decoded that version already
-    unchanged = RecordDict({"arrays": to_arrays({}), HEADER: Header.between("arrays", held, held).record()})
-    received = incoming.receive(unchanged, state)
-    assert received.held == held
-    for key, array in received.model.items():
-        expected = federation.received["train", 1, 0][key]
-        assert (array.numpy().dtype, array.numpy().tobytes()) == (expected.dtype, expected.tobytes())
+    changed, second = next(iter(model)), Replica.of(2, model)
+    header = Header.between("arrays", held, Held(version=2, digest=second.digest))
+    change = RecordDict({"arrays": to_arrays({f"2:{changed}": model[changed]}), HEADER: header.record()})
+    assert stored_bytes(incoming.receive(change, state).model) == stored_bytes(to_arrays(model))
+
+
+def former_digest(model):
+    """Return the digest that every release computes of version 1."""
+    digest = hashlib.blake2b(b"1", digest_size=8)
+    for name, x in model.items():
+        digest.update(f"\0{name}\0{x.dtype}\0{tuple(x.shape)}\0".encode() + x.float().numpy().tobytes())
+    return digest.hexdigest()
 
 
 RANDOM_K = 'compressor = { name = "random-k", k = 9000%s }'

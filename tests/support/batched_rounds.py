@@ -16,8 +16,8 @@ from flwr_robustcomp.simulations.scenario.setup import make_strategy
 from flwr_robustcomp.wire.downlink.records import HELD
 from tests.simulations.kit import SMALL, record_values, snapshot, training_messages
 
-WIDE: dict[str, Any] = {**SMALL, "problem": {"name": "least-squares", "samples": 80, "dimension": 64}}
-"""Two changes of one bit are smaller than this model in eight."""
+WIDE: dict[str, Any] = {**SMALL, "problem": {"name": "digits", "hidden": 256}}
+"""A model that is large enough for the downlink to compress."""
 
 
 class Counted(BatchClientApp):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 
-from flwr_robustcomp.compressors import Drive, Eden
+from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.wire.downlink import Form
-from flwr_robustcomp.wire.downlink.records import HEADER, Header, Held, change_record, snapshot_record
-from flwr_robustcomp.wire.downlink.replica import Replica, change_to
+from flwr_robustcomp.wire.downlink.records import HEADER, Header, Held, change_record, whole_array
+from flwr_robustcomp.wire.downlink.replica import Replaced, Replica
 from flwr_robustcomp.wire.flower import addressed, envelope
 from tests.support.apps import Model
 
@@ -24,14 +24,17 @@ class Server:
 
     def next(self, model: Model) -> RecordDict:
         base, version = self.held, self.replica.version + 1
-        rung = Eden(bits=8) if version == 1 else Drive().for_round(version)
-        change = change_to(model, self.replica, rung, ())
-        self.replica = self.replica.after(change)
+        if version == 1:
+            self.replica = Replica.of(1, model)
+            change = {name: Replaced(values) for name, values in self.replica.values.items()}
+        else:
+            large = [name for name, tensor in model.items() if tensor.is_floating_point() and tensor.numel() > 64]
+            change, self.replica, _ = self.replica.towards(model, dict.fromkeys(large, Arraywise().for_round(version)))
         return content(Header.between("arrays", base, self.held), change_record(change, version))
 
-    def snapshot(self) -> RecordDict:
-        header = Header(form=Form.DENSE, key="arrays", version=self.held.version, digest=self.held.digest)
-        return content(header, snapshot_record(self.replica))
+    def whole(self) -> RecordDict:
+        header = Header(form=Form.QUANTISED, key="arrays", version=self.held.version, digest=self.held.digest)
+        return content(header, ArrayRecord({name: whole_array(values) for name, values in self.replica.values.items()}))
 
 
 def content(header: Header, arrays: ArrayRecord) -> RecordDict:

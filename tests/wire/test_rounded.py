@@ -1,7 +1,5 @@
 """The rounding of a replica: its bytes, its error, and what its reader refuses."""
 
-import zlib
-
 import numpy as np
 import pytest
 from flwr.app import Array
@@ -15,9 +13,7 @@ X = np.array([[1.0, -0.3, 0.0], [3e-20, -0.0, 1.0078125]], np.float32)
 ROUNDED = np.array([[1.0, -0.30078125, 0.0], [1.109375 * 2.0**-65, -0.0, 1.015625]], np.float32)
 SECOND_ROW = np.array([False, True])
 GOLDEN = [
-    (STYPES[0], "007801aaaf65b063a807886116035f03136000153402e4", None, ROUNDED),
     (STYPES[0], "01", X, ROUNDED),
-    (STYPES[0], "0278016298c5708c81012086990cab191800626064606460040c00228502a8", ROUNDED, X),
     (STYPES[1], "40", X, np.stack([X[0], ROUNDED[1]])),
 ]
 
@@ -48,7 +44,7 @@ def test_golden_bytes(stype, golden, old, new):
 
 def test_the_writer_has_the_golden_bytes():
     written = [write(X.shape, "float32", rows) for rows in (np.full(2, True), SECOND_ROW)]
-    assert [(array.stype, array.data.hex()) for array in written] == [GOLDEN[1][:2], GOLDEN[3][:2]]
+    assert [(array.stype, array.data.hex()) for array in written] == [golden[:2] for golden in GOLDEN]
 
 
 @pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
@@ -67,21 +63,20 @@ def test_a_deflated_array_cannot_claim_more_than_it_holds(shape):
 
 
 @pytest.mark.parametrize(
-    ("dtype", "shape", "planes", "message"),
+    ("array", "old", "message"),
     [
-        ("float32", (2**40,), bytes(2), "at most"),
-        ("float32", (10**6,), bytes(2 * 10**6), "at most"),
-        ("float32", (2,), bytes(10**6), "one zlib stream of 4 bytes"),
-        ("float32", (1,), b"\xff\0", "finite"),
-        ("float16", (1,), b"\xa0\0", "finite"),
-        ("int32", (1,), bytes(2), "floating dtype"),
-        ("float32", (-1, -1), bytes(2), "must have entries"),
+        (Array("float32", X.shape, STYPES[0], b"\1"), None, "that the node holds"),
+        (Array("int32", X.shape, STYPES[0], b"\1"), X.astype(np.int32), "floating array"),
+        (Array("float32", (2**40,), STYPES[0], b"\1"), X, "must be"),
+        (Array("float32", X.shape, STYPES[0], b"\2"), X, "no mask"),
+        (Array("float32", X.shape, STYPES[1], bytes(2)), X, "no mask"),
+        (Array("float16", (1,), STYPES[0], b"\1"), np.array([65504], np.float16), "finite"),
     ],
-    ids=["huge shape", "bomb", "long stream", "infinity", "overflow", "integers", "negative shape"],
+    ids=["no replica", "integers", "huge shape", "other kind", "long mask", "overflow"],
 )
-def test_a_malformed_array_is_refused(dtype, shape, planes, message):
+def test_a_malformed_array_is_refused(array, old, message):
     with pytest.raises(WireError, match=message):
-        read(Array(dtype, shape, STYPES[0], b"\0" + zlib.compress(planes)))
+        read(array, old)
 
 
 def test_mutated_arrays_are_refused_or_finite():
@@ -89,13 +84,12 @@ def test_mutated_arrays_are_refused_or_finite():
     for _ in range(3000):
         index = rng.integers(len(GOLDEN))
         stype, data = GOLDEN[index][0], bytes.fromhex(GOLDEN[index][1])
-        inside = len(data) > 1 and rng.random() < 0.5  # else the checksum would stop nearly all
-        body = bytearray(zlib.decompress(data[1:]) if inside else data)
+        body = bytearray(data)
         start = rng.integers(len(body))
         body[start : start + rng.integers(3)] = rng.bytes(rng.integers(3))
         dtype = rng.choice(["float32", "float32", "float16", "bfloat16", "float64", "object"])
         shape = [X.shape, X.shape, X.shape, (6,), (), (0,), (2**62, 4)][rng.integers(7)]
-        array = Array(str(dtype), shape, stype, data[:1] + zlib.compress(body) if inside else bytes(body))
+        array = Array(str(dtype), shape, stype, bytes(body))
         try:
             values = read(array, [None, ROUNDED][rng.integers(2)])
         except WireError:

@@ -141,8 +141,7 @@ class CompressionMod(TrainingMod):
         return f"CompressionMod({self.packing}, error_feedback={self.error_feedback}, reply={self.reply!r})"
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Let the node train, and compress its reply; `ConfigurationError` for secure aggregation or too old a server."""
-        wire.release.check_server(message.content)
+        """Let the node train, and compress its reply; `ConfigurationError` for secure aggregation."""
         if SECAGG_CONFIG in message.content:
             raise ConfigurationError(SECAGG_REFUSED)
         return super().__call__(message, context, call_next)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, cast
 
 from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
+from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
@@ -23,13 +24,14 @@ from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.errors import NodeError, WorkerError, printable, require
 from flwr_robustcomp.strategies.bits.byte_count import Bytes, of_records
 from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer
-from flwr_robustcomp.strategies.downlink.forms import Handler, ModelForms, NegotiatedForms, Nodes
+from flwr_robustcomp.strategies.downlink.forms import Handler, ModelForms, Nodes
 from flwr_robustcomp.strategies.replies.checks import sender
 from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport, listed
 from flwr_robustcomp.strategies.streaming.grid import kind_of
 from flwr_robustcomp.strategies.streaming.stream import IterableStream, Stream
 from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.downlink import Downlink, Form
+from flwr_robustcomp.wire.downlink.config import MOST_BITS
 from flwr_robustcomp.wire.downlink.records import (
     HEADER,
     HELD,
@@ -115,7 +117,7 @@ class Traffic:
         for each in sent:
             content = each.message.content
             if id(content) not in contents:
-                packed = each.header.key if each.compressed and each.header.form is not Form.DENSE else None
+                packed = each.header.key if each.compressed else None
                 contents[id(content)] = RecordDict({name: record for name, record in content.items() if name != packed})
             unpacked.append(contents[id(content)])
         sizes = {id(content): array_bytes(content) for content in contents.values()}
@@ -159,9 +161,6 @@ _LOSES_STATE = (
 _LONG_STEP = math.sqrt(2)
 """From this step gain on, a step is nearer to twice the aggregate than to the aggregate itself."""
 
-_MOST_BITS = 4
-"""The most bits per coordinate that `Arraywise` has."""
-
 _REPORTED_LOSSES = 2
 """The log warns once a node has lost its stored copy of the model this many times in a row; a restart causes just one loss."""
 
@@ -170,7 +169,7 @@ class DownlinkState(NamedTuple):
     """The downlink's part of a checkpoint."""
 
     nodes: Nodes
-    buffer: DeltaBuffer | None
+    buffer: DeltaBuffer
 
 
 class DownlinkEncoder:
@@ -197,7 +196,7 @@ class DownlinkEncoder:
         self.label = label
         self.timeout: float | None = 3600.0  # as Flower's
         self.traffic = Traffic()  # of the last messages that were packed
-        self.contents = (NegotiatedForms if self.negotiates else ModelForms)(downlink, key)
+        self.contents = ModelForms(downlink or Downlink(), key)
         self.paused = False
         self._restored = False
         self._nodes = Nodes()
@@ -208,11 +207,6 @@ class DownlinkEncoder:
     def __getstate__(self) -> dict[str, Any]:
         """Omit the Grid, so that a copy cannot resend, and the messages of a finished round."""
         return vars(self) | {"_grid": None, "_sent": {} if self._grid is None else self._sent}
-
-    @property
-    def negotiates(self) -> bool:
-        """Whether the default downlink is in use: a whole model once, then diffs compressed by `Arraywise`."""
-        return self.downlink is not None and self.downlink.negotiates
 
     def begin(self, timeout: float | None) -> None:
         """Start a run: clear the shared model copy and the node states, unless they were restored from a checkpoint."""
@@ -250,7 +244,7 @@ class DownlinkEncoder:
         every = [Sent(message, message.content) for message in plain]
         self._sent = {sent.node: sent for sent in reversed(every)}  # of several messages to a node, only the first is packed
         if plain and self._packs(arrays):
-            step = None if hides_step and self.negotiates else longest_step
+            step = None if hides_step else longest_step
             forms = self._pack_model(arrays, step, self._first_choice(arrays, folded or {}, step_gain))
             with_arrays = sum(bool(records_in(sent.plain, ArrayRecord)) for sent in every)
             self.traffic.forms.update([*forms, *[Form.DENSE] * (with_arrays - len(forms))])
@@ -290,6 +284,11 @@ class DownlinkEncoder:
         stream.relay = self.answered
         return stream
 
+    def note_step(self, before: Mapping[str, Tensor], after: ArrayRecord) -> None:
+        """Learn from a round's step of the model which arrays must travel exactly."""
+        if self.downlink is not None:
+            self.contents.buffer.note_step(before, after)
+
     def model_of(self, node: int) -> ArrayRecord | None:
         """Return the decoded model that a node trains from; None if the downlink did not process this round's messages."""
         return self.contents.model_of(self._sent[node].message) if node in self._sent and self.traffic.forms else None
@@ -311,7 +310,7 @@ class DownlinkEncoder:
         behind = {node: self._sent[node].without_arrays() for node in nodes if node in self._sent}
         for sent in behind.values() if will_arrive else ():
             if (node := self._nodes.by_id[sent.node]).version >= (0 if sent.base is None else sent.base.version):
-                node.version = max(node.version, self._known(sent.header.target))
+                node.version = max(node.version, self.contents.buffer.known(sent.header.target))
         return behind
 
     def read_late(self, reply: Message, sent: Sent, held: Iterable[Message]) -> bool:
@@ -359,8 +358,6 @@ class DownlinkEncoder:
     def _packs(self, arrays: ArrayRecord) -> bool:
         if self.downlink is None or self._grid is None:
             return False
-        if not self.negotiates:
-            return isinstance(self._grid, Grid)
         if self.downlink.initial_arrays:
             require(isinstance(self._grid, Grid), "downlink.initial_arrays", True, "false with Flower's old API")
         small = is_small_model(stored.shape for stored in wire.npy.shared_model(arrays).stored.values())
@@ -373,33 +370,28 @@ class DownlinkEncoder:
         that bit, which keeps the lag small beside an update. Momentum also leads out of the last subspace, so nothing folds.
         The arrays that are ``folded`` on the uplink bear noise well, and do without the further bit.
         """
-        downlink = cast("Downlink", self.downlink)
-        if not downlink.negotiates or step_gain < _LONG_STEP:
+        if step_gain < _LONG_STEP:
             return folded
-        coarsest = cast("Arraywise", downlink.rungs[0])
-        if coarsest.planes == _MOST_BITS:
+        bits = self.contents.buffer.downlink.bits
+        if bits == MOST_BITS:
             return {}
-        return {name: coarsest.with_bits(coarsest.planes + 1) for name in arrays if name not in folded}
+        return {name: Arraywise(bits + 1) for name in arrays if name not in folded}
 
     def _pack_model(self, arrays: ArrayRecord, step: float | None, first_choice: Mapping[str, Arraywise]) -> list[Form]:
-        """Encode the model for each recipient as differences, quantised or dense, and return the `Form` that each got.
+        """Encode the model for each recipient as differences, whole or dense, and return the `Form` that each got.
 
         Nodes without the client mod that decodes models are skipped.
         """
         asked = [id_ for id_, sent in self._sent.items() if self._carries(sent, arrays) and not self._handler(sent).blind]
-        if isinstance(self.contents, NegotiatedForms):
-            self.contents.buffer.first_choice = first_choice
-        last_sent = self.contents.version
-        forms = self.contents.take(arrays, self._nodes, asked, step)
+        last_sent = self.contents.buffer.replica.version
+        forms = self.contents.take(arrays, self._nodes, asked, step, first_choice)
         shared: dict[object, tuple[RecordDict, frozenset[str]]] = {}
         for id_, form in forms.items():
             sent, node = self._sent[id_], self._nodes.by_id[id_]
             sent.base = self.contents.base(form, node)
-            encoding = (id(sent.plain), form, sent.base, node.needs_dense, node.lacks)
+            encoding = (id(sent.plain), form, sent.base, node.lacks)
             if encoding not in shared:
                 content = self.contents.of(sent.plain, form, node)
-                if node.needs_dense and wire.ROUND_RECORD in content:  # it may have been upgraded
-                    content = wire.offer.with_offer(content, {wire.release.KEY: True})
                 shared[encoding] = content, references_in(content)
             content, sent.references = shared[encoding]
             if form is Form.QUANTISED or isinstance(self._grid, Grid):
@@ -419,7 +411,8 @@ class DownlinkEncoder:
 
         A node that holds the version ``last_sent`` has missed nothing, even if a rounding has just added another.
         """
-        version, missed = self.contents.version, []
+        version = self.contents.buffer.replica.version
+        missed = []
         for id_ in sorted(forms, key=lambda id_: (self._nodes.by_id[id_].version, id_)):
             if 0 < (node := self._nodes.by_id[id_]).version < min(version - 1, last_sent) and node.logged != node.version:
                 node.logged = node.version
@@ -460,26 +453,20 @@ class DownlinkEncoder:
         self._handler(sent).answered(packed=sent.packed, bundles=reads_bundles)
         if self.downlink is None:
             return None
-        if wire.release.RECORD in content and not wire.release.is_too_old(content):
-            node.needs_dense = False
         if RESEND in content and (why := self._read_lacks(Resend.read(content[RESEND]), sent)) is not None:
             return why
-        needs_replica = sent.base is not None and sent.base.version > 0
-        if self.negotiates and needs_replica:
+        if sent.base is not None and sent.base.version > 0:
             node.built_on_replica(could=RESEND not in content)
             if node.losses == _REPORTED_LOSSES:
                 LOG.warning(_LOSES_STATE, self.label(sent.node))
         if RESEND in content:
             asks = Resend.read(content[RESEND])
-            node.version, why = self._known(asks), printable(asks.why, 200)
-            if self.negotiates and sent.compressed and not needs_replica:
-                node.needs_dense = True  # it can then reply, and name its release
-                return f"it cannot read the packed model ({why})"
-            return why
+            node.version = self.contents.buffer.known(asks)
+            return printable(asks.why, 200)
         if HELD in content:
             reported = Acknowledgement.read(content.pop(HELD)).held
-            node.version = self._known(reported)
-            if self.contents.buffer is not None and not self.contents.buffer.made(reported) and reported != sent.header.target:
+            node.version = self.contents.buffer.known(reported)
+            if not self.contents.buffer.made(reported) and reported != sent.header.target:
                 label = self.label(sent.node)
                 LOG.warning("\t> node %s says that it holds %s, which was never sent: it gets the whole model", label, reported)
         return None
@@ -491,12 +478,9 @@ class DownlinkEncoder:
             return None
         node = self._nodes.by_id[sent.node]
         node.lacks |= lacks
-        node.version = self._known(asks)
+        node.version = self.contents.buffer.known(asks)
         sent.lacked = True
         return printable(asks.why, 200)
-
-    def _known(self, said: Held) -> int:
-        return 0 if self.contents.buffer is None else self.contents.buffer.known(said)
 
     # -- resending --------------------------------------------------------------------------------------------------------
 
@@ -541,7 +525,7 @@ class DownlinkEncoder:
         sent.references = frozenset()
         if self._handler(sent).blind or not sent.compressed:
             return sent.plain
-        form, held = self.contents.second_form(node), self.contents.held(node.version)
+        form, held = self.contents.second_form(node), self.contents.buffer.at(node.version)
         if form is Form.REPLICA and held == failed:
             form = Form.DENSE
         sent.base = held if form is Form.REPLICA else None
@@ -555,15 +539,13 @@ class DownlinkEncoder:
         """Return the downlink's records for a checkpoint; empty without a downlink."""
         if self.downlink is None:
             return RecordDict()
-        buffer = RecordDict() if self.contents.buffer is None else self.contents.buffer.save()
-        return RecordDict({**buffer, **self._nodes.save()})
+        return RecordDict({**self.contents.buffer.save(), **self._nodes.save()})
 
     def load(self, records: RecordDict) -> DownlinkState | None:
         """Return the state that `save` wrote, or None without a downlink; `ConfigurationError` for malformed records."""
         if self.downlink is None:
             return None
-        buffer = self.contents.buffer
-        return DownlinkState(Nodes.load(records), None if buffer is None else buffer.load(records))
+        return DownlinkState(Nodes.load(records), self.contents.buffer.load(records))
 
     def resume(self, state: DownlinkState | None) -> None:
         """Go on from the result of `load`."""

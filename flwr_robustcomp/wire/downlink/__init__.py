@@ -6,6 +6,6 @@ on Flower's records. The server's logic is in `strategies.downlink`, and the nod
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire.downlink.config import DOWNLINKS, Downlink, Form, cheapest
+from flwr_robustcomp.wire.downlink.config import DOWNLINKS, Downlink, Form
 
-__all__ = ["DOWNLINKS", "Downlink", "Form", "cheapest"]
+__all__ = ["DOWNLINKS", "Downlink", "Form"]

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Literal, Self
 
@@ -21,12 +20,12 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values
 from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS
-from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.kernels.library import each_array
 from flwr_robustcomp.wire import npy
 from flwr_robustcomp.wire.downlink.config import Form
-from flwr_robustcomp.wire.downlink.replica import Added, Change, Part, Replaced, Replica, Rounded, compact, plus
+from flwr_robustcomp.wire.downlink.replica import Added, Change, Part, Replica, Rounded, plus
 from flwr_robustcomp.wire.flower.containers import config_in, records_in
 from flwr_robustcomp.wire.flower.sent_as import SentAs
 from flwr_robustcomp.wire.npy import record_of
@@ -53,13 +52,8 @@ __all__ = [
     "change_record",
     "detach_dtypes",
     "has_downlink",
-    "model_record",
-    "narrow_dtypes",
     "objects_of",
-    "part_of",
-    "read_change",
     "read_changes",
-    "read_model",
     "read_reference",
     "read_snapshot",
     "reference_digest",
@@ -67,6 +61,7 @@ __all__ = [
     "references_in",
     "shares_data",
     "snapshot_record",
+    "stored_of",
     "whole_array",
     "write_reference",
 ]
@@ -128,34 +123,30 @@ class Resend(Held):
 
     why: Annotated[str, Field(max_length=200)] = ""
     lacks: Names = ()  # the digests of the message's references that it could not find
-    resolved: Literal[True] | None = None  # the message had references, and it found them all
 
 
 class Acknowledgement(Held):
     """A reply's word on the version that its node now holds."""
 
-    format: Literal[3] | None = None  # of the `Header` that the node can read; said only to a server that makes such digests
+    format: Literal[3] = 3  # of the `Header` that the node reads
 
 
 class Kept(Held):
-    """The metadata that a node stores with its copy of the model: version, hash and the model's dtypes."""
+    """The version and hash that a node stores with its replica."""
 
     format: Literal[2] = 2
-    dtypes: Names = ()
 
 
 class Header(TypedRecord):
     """Describes the model in a server's message: its encoding, and the node's model version before and after decoding."""
 
-    format: Literal[1, 2, 3] = 1
+    format: Literal[3] = 3
     form: Annotated[Form, Field(strict=False)]
     key: str  # of the model's ArrayRecord
-    base: Version = 0  # the replica version needed for decoding, or the oldest for a quantised model; 0 for none
+    base: Version = 0  # the replica version needed for decoding, or the oldest for a whole model; 0 for none
     base_digest: Digest = ""
-    version: Version = 0  # the version after decoding; 0 if the node keeps no replica
+    version: Version = 0  # the version after decoding
     digest: Digest = ""
-    dtypes: Names = ()  # for a dense replica: see `narrow_dtypes`
-    checksum: int | None = None  # in format 2, which a server of `wire.release.OLDEST` sends first; not used
 
     @classmethod
     def between(cls, key: str, base: Held, target: Held) -> Self:
@@ -170,18 +161,17 @@ class Header(TypedRecord):
 
     @property
     def target(self) -> Held:
-        """The model version that the node holds after decoding; version 0 if it keeps no copy."""
+        """The model version that the node holds after decoding."""
         return Held(version=self.version, digest=self.digest)
 
 
 # -- written by the server ------------------------------------------------------------------------------------------------
 
 
-def change_record(change: Change, version: int | None = None) -> ArrayRecord:
-    """Serialise a model diff as one Array per changed array. With a ``version``, their names get the prefix ``<version>:``."""
-    prefix = "" if version is None else f"{version}:"
+def change_record(change: Change, version: int) -> ArrayRecord:
+    """Serialise the change that makes a ``version``, as one Array per changed array, named ``<version>:<name>``."""
     arrays = each_array(lambda name: _array_of(change[name]), change)
-    return record_of((prefix + name, array) for name, array in arrays.items())
+    return record_of((f"{version}:{name}", array) for name, array in arrays.items())
 
 
 def _array_of(part: Part) -> Array:
@@ -189,32 +179,25 @@ def _array_of(part: Part) -> Array:
         packed = wire.pack(part.payload, part.compressor)
         return packed if part.zeros is None else wire.zeros.attached(packed, part.zeros)
     if isinstance(part, Rounded):
-        return wire.rounded.write(part.shape, part.dtype, part.rows)
-    return npy.write(npy.Stored.of(part.values, part.dtype))
+        return wire.rounded.write(part.values.shape, dtype_name(part.values.dtype), part.rows)
+    return npy.write(stored_of(part.values))
 
 
-def whole_array(values: Values, dtype: str) -> Array:
+def stored_of(values: Values) -> npy.Stored:
+    """Return an array of the replica as a dense Array holds it."""
+    return npy.Stored.of(values, dtype_name(values.dtype))
+
+
+def whole_array(values: Values) -> Array:
     """Serialise an array without loss, for a node that lacks it."""
-    stored = npy.Stored.of(values, dtype)
+    stored = stored_of(values)
     deflated = wire.deflated.encode(stored) if values.size > SMALL_ARRAY else None
     return deflated or npy.write(stored)
 
 
 def snapshot_record(replica: Replica) -> ArrayRecord:
-    """Serialise the shared model copy as dense Arrays, in the precision in which it is stored."""
-    return record_of((name, npy.write(npy.Stored.of(v, dtype_name(v.dtype)))) for name, v in replica.values.items())
-
-
-def model_record(replica: Replica) -> ArrayRecord:
-    """Serialise the shared model copy as dense Arrays in the model's original dtypes."""
-    return record_of((name, npy.write(npy.Stored.of(v, replica.dtypes[name]))) for name, v in replica.values.items())
-
-
-def narrow_dtypes(replica: Replica) -> tuple[str, ...]:
-    """Return the original dtype of each array if the model copy stores half-precision arrays as float32; else ``()``."""
-    if all(dtype_name(values.dtype) == replica.dtypes[name] for name, values in replica.values.items()):
-        return ()
-    return tuple(dtype if dtype in DTYPE_NAMES else "" for dtype in replica.dtypes.values())
+    """Serialise the replica as dense Arrays."""
+    return record_of((name, npy.write(stored_of(values))) for name, values in replica.values.items())
 
 
 def array_bytes(content: RecordDict | ArrayRecord) -> int:
@@ -275,12 +258,30 @@ def read_changes(arrays: Mapping[str, Array], header: Header) -> list[dict[str, 
 
 
 def read_change(arrays: Mapping[str, Array], replica: Replica) -> Replica:
-    """Validate an untrusted model diff, and return the node's model copy ``replica`` with it applied; else `WireError`.
+    """Validate an untrusted change, and return the ``replica`` with it applied; else `WireError`.
 
-    For an empty replica, shapes and dtypes come from the Arrays. Only codecs whose size follows from the shape are then
-    accepted, so that the received bytes bound the allocation.
+    For an empty replica, shapes and dtypes come from the Arrays. These must then be dense or deflated, so that the received
+    bytes bound the allocation.
     """
-    return replica.after({name: part_of(array, name, replica) for name, array in arrays.items()})
+    return replica.after({name: _changed_values(array, replica.values.get(name)) for name, array in arrays.items()})
+
+
+def _changed_values(array: Array, old: Values | None) -> Values:
+    """Return what an untrusted Array makes of the ``old`` values, if there are any; `WireError` if it is malformed."""
+    array, mask = wire.zeros.detached(array)
+    if array.stype == wire.deflated.STYPE and mask is None:
+        return wire.deflated.decode(array).view
+    if array.stype in wire.rounded.STYPES and mask is None:
+        return wire.rounded.read(array, old)
+    if not wire.is_packed(array) and mask is None:
+        stored = npy.read(array) if old is None else npy.read(array, old.shape, dtype_name(old.dtype))
+        return stored.view
+    if old is None or not old.size or dtype_name(old.dtype) not in DTYPE_NAMES:
+        raise WireError(f"only a floating array that the node holds takes a change by {array.stype[:64]!r}")
+    compressor = wire.compressor_of(array)
+    if type(compressor) is not Arraywise:
+        raise WireError(f"a model is not sent by {compressor.codec!r}")
+    return plus(old, unpack_values(array, compressor, old.shape, dtype_name(old.dtype)), mask)
 
 
 def arrays_after(changes: Sequence[Mapping[str, Array]], replica: Replica) -> Iterator[Replica]:
@@ -293,9 +294,7 @@ def arrays_after(changes: Sequence[Mapping[str, Array]], replica: Replica) -> It
     for group in _groups({name: known[name].nbytes if known else len(changes[0][name].data) for name in names}):
         part = Replica.empty()
         if known:
-            part = Replica(
-                replica.version, {name: known[name] for name in group}, {name: replica.dtypes[name] for name in group}
-            )
+            part = Replica(replica.version, {name: known[name] for name in group})
         for change in changes:
             part = read_change({name: change[name] for name in group if name in change}, part)
         yield part
@@ -315,65 +314,9 @@ def _groups(sizes: Mapping[str, int]) -> Iterator[list[str]]:
         yield group
 
 
-def part_of(array: Array, name: str, replica: Replica) -> Part:
-    """Parse an untrusted Array as a change to array ``name`` of the node's model copy; `WireError` if it is malformed."""
-    old = replica.values.get(name)
-    if old is None and replica.version:
-        raise WireError(f"the replica has no array {name[:64]!r}")
-    array, mask = wire.zeros.detached(array)
-    if mask is not None and (old is None or not wire.is_packed(array) or type(wire.compressor_of(array)) is not Arraywise):
-        raise WireError("only a change by arraywise may have a mask of zeros")
-    if array.stype == wire.deflated.STYPE:
-        return Replaced(wire.deflated.decode(array).view, array.dtype)
-    if array.stype in wire.rounded.STYPES:
-        return Replaced(wire.rounded.read(array, old), array.dtype)
-    if not wire.is_packed(array):
-        stored = npy.read(array, None if old is None else old.shape, replica.dtypes.get(name))
-        return Replaced(stored.view, stored.dtype)
-    compressor = wire.compressor_of(array)
-    if not compressor.exact_decode or compressor.wants_matrices:
-        raise WireError(f"a model is not sent by {compressor.codec!r}")
-    if old is not None:
-        dtype = replica.dtypes[name]
-        if dtype not in DTYPE_NAMES or not old.size:
-            raise WireError(f"array {name[:64]!r} is {old.shape[:8]} of {dtype}, which is not packed")
-        if type(compressor) is Arraywise:  # the default needs no torch
-            return Replaced(plus(old, unpack_values(array, compressor, old.shape, dtype), dtype, mask), dtype)
-        return Added(compressor, wire.read_packed(array, compressor, old.shape, torch_dtype(dtype)))
-    if not compressor.exact_size or compressor.sparse:
-        raise WireError(f"a whole model is not sent by {compressor.codec!r}")
-    if array.dtype not in DTYPE_NAMES or not _is_shape(array.shape):
-        raise WireError(f"a packed array must have a shape and one of {', '.join(DTYPE_NAMES)}, got {array.dtype[:32]!r}")
-    if math.prod(array.shape) > (most := 8 * len(array.data)):
-        raise WireError(f"a packed array of {len(array.data)} bytes has at most {most} coordinates, got {array.shape[:8]}")
-    return Added(compressor, wire.read_packed(array, compressor, tuple(array.shape), torch_dtype(array.dtype)))
-
-
-def _is_shape(shape: Sequence[object]) -> bool:
-    return len(shape) <= npy.MAX_SIDES and all(type(side) is int and side > 0 for side in shape)
-
-
-def read_snapshot(arrays: Mapping[str, Array], version: int, narrow: Sequence[str]) -> Replica:
-    """Parse dense Arrays, as `snapshot_record` writes them, into a model copy; `WireError` if they are malformed.
-
-    ``narrow`` lists the model's original dtypes if some arrays are stored wider (half types as float32); else it is empty.
-    """
-    kept = {name: npy.read(array) for name, array in arrays.items()}
-    if narrow and len(narrow) != len(kept):
-        raise WireError(f"dtypes must be {len(kept)} names, got {len(narrow)}")
-    named = dict(zip(kept, narrow, strict=False))
-    dtypes = {name: named[name] if named.get(name) in DTYPE_NAMES else stored.dtype for name, stored in kept.items()}
-    for name, stored in kept.items():
-        if stored.dtype not in (dtypes[name], working_name(dtypes[name])):
-            raise WireError(f"array {name[:64]!r} of {dtypes[name]} is not kept in {stored.dtype}")
-    return Replica(version, {name: compact(stored.view, dtypes[name]) for name, stored in kept.items()}, dtypes)
-
-
-def read_model(arrays: ArrayRecord, version: int) -> Replica:
-    """Return a dense model as this ``version`` of the shared model copy; `ConfigurationError` if an Array cannot be read."""
-    model = npy.shared_model(arrays)
-    dtypes = {name: stored.dtype for name, stored in model.stored.items()}
-    return Replica(version, model.views, dtypes)
+def read_snapshot(arrays: Mapping[str, Array], version: int) -> Replica:
+    """Parse dense Arrays, as `snapshot_record` writes them, into a replica; `WireError` if they are malformed."""
+    return Replica(version, {name: npy.read(array).view for name, array in arrays.items()})
 
 
 # -- the app's dtypes ----------------------------------------------------------------------------------------------------

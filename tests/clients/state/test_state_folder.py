@@ -65,7 +65,7 @@ def test_replies_are_the_same_whenever_the_process_ends(events: list[tuple[str, 
             reply = filed.ask(told, kind, saves=saves)
             assert reply.content == plain.ask(told, kind, saves=saves).content
             if RESEND in reply.content:
-                told = server.snapshot()
+                told = server.whole()
                 assert filed.ask(told, kind).content == plain.ask(told, kind).content
             assert kept_bytes(filed.saved.state) == 0
             if folder.exists():
@@ -212,7 +212,7 @@ def test_the_files_are_private(tmp_path: Path) -> None:
     ("make", "mods"),
     [
         (
-            lambda: RobustCompressed(compressor=Drive(), downlink=Downlink(replica=Drive()), trim=0, seed=0),
+            lambda: RobustCompressed(compressor=Drive(), downlink=Downlink(1), trim=0, seed=0),
             [CompressionMod(Drive())],
         ),
         (lambda: ByzEF21(compressor=TopK(ratio=0.2), trim=0), [CompressionMod(TopK(ratio=0.2))]),

@@ -93,7 +93,7 @@ class Party(Grid):
 def random_model(seed: int) -> Model:
     rng = generator(seed, "model")
     return {
-        "w": torch.from_numpy(rng.standard_normal((30, 40))).float(),
+        "w": torch.from_numpy(rng.standard_normal((120, 160))).float(),
         "b": torch.from_numpy(rng.standard_normal(3)).half(),
         "n": torch.tensor(seed),
     }

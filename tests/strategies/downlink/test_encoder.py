@@ -11,12 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp import to_arrays
-from flwr_robustcomp.compressors import Drive, Eden
 from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.wire.downlink import Downlink
-from flwr_robustcomp.wire.downlink.config import negotiated_replica
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD, array_bytes
-from tests.strategies.downlink.party import Model, Party, new_encoder, random_model, run_round
+from tests.strategies.downlink.party import Party, new_encoder, random_model, run_round
 from tests.support.effort import effort
 from tests.support.federation import noise
 
@@ -34,13 +32,7 @@ TRICKS = (
 
 
 DOWNLINKS = st.sampled_from(
-    [
-        Downlink(),
-        Downlink(Drive(), None, keep=2),
-        Downlink(Drive(), Eden(bits=2), keep=1, resends=2),
-        Downlink(None, Eden(bits=4)),
-        Downlink(resends=0),
-    ]
+    [Downlink(), Downlink(1, keep=2), Downlink(keep=1, resends=2), Downlink(exact=True), Downlink(resends=0)]
 )
 
 
@@ -49,14 +41,12 @@ DOWNLINKS = st.sampled_from(
 @given(DOWNLINKS, st.data())
 def test_whoever_answers_has_trained_from_what_was_meant(downlink: Downlink, data: st.DataObject) -> None:
     encoder, party = new_encoder(downlink), Party(5)
-    seen_by_server: dict[str, Model] = {}
     for round_ in range(1, data.draw(st.integers(2, 9), "rounds")):
         nodes = data.draw(st.sets(st.sampled_from([1, 2, 3, 4, 5]), min_size=1), "sampled")
         party.tricks = {node: data.draw(st.sampled_from(TRICKS), f"trick of {node}") for node in nodes}
         model = random_model(data.draw(st.sampled_from([round_, round_ - 1]), "model"))
         replies = run_round(encoder, party, model, nodes)
-        ring = encoder.contents.buffer
-        seen_by_server = {"w": model} | ({} if ring is None else {"v": ring.replica.model()})
+        seen_by_server = {"w": model, "v": encoder.contents.buffer.replica.arrays}
         for reply in replies:
             node = reply.metadata.src_node_id
             assert HELD not in reply.content if reply.has_content() else True
@@ -64,8 +54,7 @@ def test_whoever_answers_has_trained_from_what_was_meant(downlink: Downlink, dat
             if reply.has_content():
                 got = party.trained[node]
                 meant = [all(torch.equal(got[name], one[name]) for name in one) for one in seen_by_server.values()]
-                close = float((got["w"] - model["w"]).norm()) <= 0.36 * float(model["w"].norm()) and downlink.model is not None
-                assert any(meant) or close, "a model that nobody sent"
+                assert any(meant), "a model that nobody sent"
         asked_for_ever = [node for node, trick in party.tricks.items() if trick == "asks for ever"]
         assert not {reply.metadata.src_node_id for reply in replies} & set(asked_for_ever)
         honest = {node for node, trick in party.tricks.items() if trick in ("honest", "lies about its version", "garbage")}
@@ -82,7 +71,7 @@ def test_whoever_answers_has_trained_from_what_was_meant(downlink: Downlink, dat
 def test_a_round_costs_a_few_bits_and_a_second_use_of_a_model_none() -> None:
     encoder, party = new_encoder(), Party(4)
     run_round(encoder, party, random_model(1), [1, 2, 3, 4])
-    assert encoder.traffic.sent < 0.3 * encoder.traffic.dense
+    assert encoder.traffic.sent < encoder.traffic.dense
     run_round(encoder, party, random_model(2), [1, 2, 3, 4])
     assert encoder.traffic.sent < 0.12 * encoder.traffic.dense
     run_round(encoder, party, random_model(2), [1, 2, 3, 4], kind="evaluate")
@@ -102,14 +91,14 @@ def test_nodes_that_get_the_same_share_one_content() -> None:
 
 
 def test_missed_changes_are_sent_while_that_is_cheaper() -> None:
-    encoder, party = new_encoder(replica=Drive(), model=Eden(bits=4)), Party(2)
+    encoder, party = new_encoder(keep=4), Party(2)
     forms: list[str] = []
     for round_ in range(1, 9):
         run_round(encoder, party, random_model(round_), [1])
         if round_ in (1, 3, 8):
             run_round(encoder, party, random_model(round_), [2], kind="train")
             forms.append(*encoder.traffic.forms)
-    assert forms == ["replica", "replica", "quantised"]
+    assert forms == ["quantised", "replica", "quantised"]
 
 
 def test_without_a_downlink_messages_pass() -> None:
@@ -143,8 +132,8 @@ def test_replies_that_break_off_are_read_as_far_as_they_came() -> None:
         next(collected)
 
 
-def test_without_a_quantiser_the_first_model_is_dense_and_the_second_a_change() -> None:
-    encoder, party = new_encoder(Downlink(Drive(), None)), Party(2)
+def test_an_exact_first_model_is_dense_and_the_second_a_change() -> None:
+    encoder, party = new_encoder(exact=True), Party(2)
     sizes = []
     for round_ in (1, 2, 3):
         run_round(encoder, party, random_model(round_), [1, 2])
@@ -161,7 +150,7 @@ def test_a_model_of_other_arrays_begins_a_new_replica(caplog: pytest.LogCaptureF
         grown = {**random_model(seed), "more": torch.ones(700) * seed}
         assert len(run_round(encoder, party, grown, [1, 2])) == 2
         assert not encoder.traffic.again
-        assert encoder.traffic.forms == {"replica": 2}
+        assert encoder.traffic.forms == {"quantised" if seed == 3 else "replica": 2}
         assert [*party.trained[1]] == [*grown]
     assert "the replica begins anew" in caplog.text
 
@@ -175,27 +164,18 @@ def test_each_of_two_messages_to_a_node_is_sent() -> None:
     assert second.content["arrays"] is own
 
 
-def test_a_dense_first_version_is_kept_and_built_upon() -> None:
-    encoder, party = new_encoder(replica=Drive(), model=None), Party(2)
-    for seed in (1, 2):
-        run_round(encoder, party, random_model(seed), [1, 2])
-        assert encoder.traffic.forms == {"replica": 2}
-    assert encoder.traffic.sent < 0.1 * encoder.traffic.dense
-
-
 def test_numbers_that_are_not_finite_travel_once() -> None:
-    encoder, party = new_encoder(replica=Drive()), Party(2)
-    mask = torch.full((40, 40), -torch.inf).triu(1)
+    encoder, party = new_encoder(), Party(2)
+    mask = torch.full((80, 80), -torch.inf).triu(1)
     for seed in (1, 2):
         run_round(encoder, party, {**random_model(seed), "mask": mask}, [1, 2])
-        assert encoder.traffic.forms == {"replica": 2}
         assert torch.equal(party.trained[1]["mask"], mask)
     assert encoder.traffic.sent < 0.1 * encoder.traffic.dense
 
 
 def test_models_of_the_same_bytes_and_other_shapes_are_told_apart() -> None:
-    encoder, party = new_encoder(replica=None), Party(1)
-    for shape in ((30, 40), (40, 30)):
+    encoder, party = new_encoder(), Party(1)
+    for shape in ((120, 160), (160, 120)):
         run_round(encoder, party, {"w": random_model(1)["w"].reshape(shape)}, [1])
         assert party.trained[1]["w"].shape == shape
 
@@ -203,7 +183,7 @@ def test_models_of_the_same_bytes_and_other_shapes_are_told_apart() -> None:
 def test_a_model_without_arrays_is_sent_as_it_is() -> None:
     encoder, party = new_encoder(), Party(1)
     assert len(run_round(encoder, party, {}, [1])) == 1
-    assert encoder.traffic.forms == {"dense": 1}
+    assert encoder.traffic.sent == 0
 
 
 def test_a_grid_is_not_kept_after_a_round() -> None:
@@ -216,7 +196,7 @@ def test_a_grid_is_not_kept_after_a_round() -> None:
 def test_the_size_of_a_change_tells_of_the_step_unless_that_is_hidden(hides_step: bool) -> None:
     sizes = set()
     for longest_step in (1e-3, 1e3):
-        encoder, party = new_encoder(negotiated_replica(exact=True)), Party(1)
+        encoder, party = new_encoder(exact=True), Party(1)
         run_round(encoder, party, {"w": torch.from_numpy(noise(0))}, [1])
         arrays = to_arrays({"w": torch.from_numpy(noise(1))})
         (message,) = encoder.pack(

@@ -5,19 +5,18 @@ from __future__ import annotations
 import pytest
 from flwr.app import ConfigRecord, RecordDict
 
-from flwr_robustcomp.compressors import Drive
 from flwr_robustcomp.errors import ConfigurationError
 from tests.strategies.downlink.party import Party, new_encoder, random_model, run_round
 
 
 def test_it_goes_on_from_a_checkpoint() -> None:
     party, curve = Party(3), []
-    encoder = new_encoder(replica=Drive())
+    encoder = new_encoder(bits=1)
     for round_ in (1, 2, 3):
         run_round(encoder, party, random_model(round_), [1, 2] if round_ < 3 else [1, 2, 3])
     state = encoder.save()
     states = {node: RecordDict(dict(context.state)) for node, context in party.contexts.items()}
-    for one in (encoder, new_encoder(replica=Drive())):
+    for one in (encoder, new_encoder(bits=1)):
         if one is not encoder:
             one.resume(one.load(state))
         for node, context in party.contexts.items():
@@ -59,9 +58,9 @@ def test_a_run_begins_without_what_the_last_one_left() -> None:
     encoder.begin(None)
     fresh = Party(2)
     run_round(encoder, fresh, random_model(3), [1, 2])
-    assert encoder.traffic.forms == {"replica": 2}
+    assert encoder.traffic.forms == {"quantised": 2}
     assert not encoder.traffic.again
-    assert float((fresh.trained[1]["w"] - random_model(3)["w"]).norm()) < 0.12 * float(random_model(3)["w"].norm())
+    assert fresh.trained[1]["w"].equal(random_model(3)["w"])
     other = new_encoder()
     other.resume(other.load(encoder.save()))
     other.begin(None)

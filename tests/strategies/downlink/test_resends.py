@@ -25,9 +25,7 @@ def test_a_lost_state_is_mended_in_the_same_round(caplog: pytest.LogCaptureFixtu
         record.getMessage() for record in caplog.records if "again" in record.getMessage() and "node 2" in record.getMessage()
     ]
     assert "this node holds no version" in line
-    ring = encoder.contents.buffer
-    assert ring is not None
-    assert torch.equal(party.trained[2]["w"], ring.replica.model()["w"])
+    assert torch.equal(party.trained[2]["w"], encoder.contents.buffer.replica.arrays["w"])
     run_round(encoder, party, random_model(3), [1, 2, 3])
     assert not encoder.traffic.again, "it went on from there"
 

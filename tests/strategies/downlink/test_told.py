@@ -8,7 +8,6 @@ import pytest
 from flwr.app import Error, Message, RecordDict
 
 from flwr_robustcomp import configured_mod, to_arrays
-from flwr_robustcomp.compressors import Drive, Eden
 from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.wire.downlink import Downlink, Form
 from flwr_robustcomp.wire.downlink.records import HELD, Held
@@ -26,7 +25,7 @@ def _round(encoder: DownlinkEncoder, party: Party, seed: int, nodes: Iterable[in
 
 
 def _encoder() -> DownlinkEncoder:
-    return DownlinkEncoder(Downlink(replica=Drive(), model=Eden(bits=8)), "arrays")
+    return DownlinkEncoder(Downlink(1), "arrays")
 
 
 @pytest.mark.parametrize("code", [3, 4, 5])

@@ -5,7 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp.wire.downlink import Form, cheapest
+from flwr_robustcomp.strategies.downlink.forms import cheapest
+from flwr_robustcomp.wire.downlink import Form
 
 SIZES = st.none() | st.integers(0, 2**40)
 
