@@ -36,7 +36,6 @@ from flwr_robustcomp.strategies.registry import (
 )
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 from flwr_robustcomp.wire.downlink import DOWNLINKS, Downlink
-from flwr_robustcomp.wire.downlink.config import negotiated_replica
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["STEPS", "STRATEGIES", "TABLE", "Settings", "build_strategy", "configured_mod", "reported_norm"]
@@ -198,9 +197,9 @@ class Settings(ClientSettings):
         """Build the `Downlink` that compresses the model for the nodes; None if the model is sent dense."""
         with self._isolated(self.downlink):
             downlink = build(f"{TABLE}.downlink", DOWNLINKS, self.downlink)
-        if downlink is None or not downlink.negotiates or self.whole_bits is None or "bits" in self.downlink.params:
+        if downlink is None or self.whole_bits is None or "bits" in self.downlink.params:
             return downlink
-        return replaced(downlink, replica=negotiated_replica(bits=self.whole_bits).rungs)
+        return replaced(downlink, bits=self.whole_bits)
 
     def make_policy(self) -> Policy:
         """Build the `Policy`: the quorum, and the quarantine of nodes whose replies are rejected."""

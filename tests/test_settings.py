@@ -359,7 +359,7 @@ def test_the_default_is_the_recipe(config: dict[str, Any]) -> None:
     settings = Settings.from_run_config(config)
     mod, strategy = settings.make_mod(), settings.make_strategy()
     assert (mod.packing.compressor, mod.error_feedback) == (Arraywise(), False)
-    assert strategy.downlink_encoder.negotiates
+    assert strategy.downlink_encoder.downlink is not None
     assert isinstance(strategy, RobustCompressed)
     assert not strategy.filters
     stages = [stage.name for stage in default_defence()]

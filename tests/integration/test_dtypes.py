@@ -126,7 +126,6 @@ def test_complex_weights_travel_and_train_exactly_like_their_real_pairs(table, s
     "table",
     [
         {"downlink": "dense"},
-        {"downlink": "quantised"},
         {"downlink": "replica"},
         {"downlink": {"exact": True}},
         {"granularity": "array"},

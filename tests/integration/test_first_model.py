@@ -115,7 +115,7 @@ def test_a_node_whose_changes_are_gone_gets_only_the_arrays_that_train():
 
     requests = []
     federation = Federation(mod=on_node_0(mod))
-    strategy = RobustCompressed(compressor=Arraywise(), downlink=Downlink(Arraywise(), None, keep=1), fraction_evaluate=0.0)
+    strategy = RobustCompressed(compressor=Arraywise(), downlink=Downlink(keep=1), fraction_evaluate=0.0)
     federation.run({"w": noise(0), "frozen": noise(8).T}, 5, strategy=strategy)
     assert [[*request["arrays"]] for request in requests[-2:]] == [["w"], ["w"]] and len(requests) == 5
     np.testing.assert_equal(federation.received["train", 5, 0], federation.received["train", 5, 1])

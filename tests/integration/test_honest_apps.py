@@ -142,7 +142,7 @@ TABLE = [
     ),
     *(
         Row(generated, (seed, learns), DRIVE, by_hand(seed + 1, Drive(), downlink))
-        for seed, downlink in in_turn(range(100, effort(109, 120)), [Downlink(), Downlink(replica=None), None])
+        for seed, downlink in in_turn(range(100, effort(109, 120)), [Downlink(), Downlink(1), None])
     ),
     *(
         Row(

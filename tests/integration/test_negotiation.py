@@ -10,7 +10,6 @@ from flwr_robustcomp import (
     Arraywise,
     Checkpointed,
     CompressionMod,
-    ConfigurationError,
     DecompressedFit,
     Drive,
     RobustCompressed,
@@ -133,13 +132,8 @@ def test_a_model_that_the_server_swaps_in_arrives_whole(exact):
             return record({"w": noise(6)}) if server_round == 2 else arrays, metrics
 
     federation = Federation()
-    federation.run(strategy=Swapping(compressor=Arraywise(), downlink=Downlink(Arraywise(), model=None, exact=exact)))
+    federation.run(strategy=Swapping(compressor=Arraywise(), downlink=Downlink(exact=exact)))
     np.testing.assert_array_equal(federation.received["train", 3, 0]["w"], noise(6))
-
-
-def test_an_exact_first_model_is_refused_where_it_would_change_nothing():
-    with pytest.raises(ConfigurationError, match=r"downlink\.exact must be False"):
-        Downlink(Drive(), exact=True)
 
 
 def test_the_step_before_privacy_noise_does_not_choose_the_form():

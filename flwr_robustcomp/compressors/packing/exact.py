@@ -9,8 +9,7 @@ PyTorch's statistics are excluded by name (`layout.DEFAULT_UNCOMPRESSED`). This 
 arrays without names. A false positive costs the bytes of a vector; a miss can make a variance negative.
 
 In a list without names, a few bias or scale vectors may be mistaken for statistics, and then skip the Byzantine filters too. An
-empty ``uncompressed`` setting turns the detection off. Constant arrays other than masks are not detected: the lossy downlinks
-(``replica``, ``quantised``) round them, unless ``uncompressed`` names them.
+empty ``uncompressed`` setting turns the detection off.
 """
 
 from __future__ import annotations

@@ -137,9 +137,6 @@ def _check_around(wrapper: Any, strategy: Any) -> None:
     reason = f"to keep the privacy guarantee of {name}"
     # A share would let one more node change the number that is trimmed.
     require(isinstance(strategy.trim, int) or not strategy.trim, "trim", strategy.trim, f"a count {reason}")
-    downlink = strategy.downlink_encoder.downlink
-    hides_step = downlink is None or downlink.negotiates or downlink.replica is None
-    require(hides_step, "downlink", "replica", f'"auto", "quantised" or "dense" {reason}')
 
 
 def _check_visible(strategy: Any) -> None:

@@ -54,7 +54,7 @@ class OwnSuspects:
 def is_lossy(request: RoundRequest, downlink: Downlink | None) -> bool:
     """Whether a round's updates or its model may be rounded on their way. `Arraywise` sends a small model exactly."""
     is_small = is_small_model(request.layout.shapes)
-    if downlink is not None and not (downlink.negotiates and is_small):
+    if downlink is not None and not is_small:
         return True
     compressors = (span.compressor.plain or span.compressor for span in request.spans)
     exact_kinds = (Identity, Arraywise) if is_small else (Identity,)

@@ -17,7 +17,6 @@ from flwr_robustcomp.strategies.bits.byte_count import Bytes, of_records, of_rep
 from flwr_robustcomp.strategies.bits.controller import BitController
 from flwr_robustcomp.strategies.core.filtering import Budget
 from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder, Traffic
-from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedDeltaBuffer
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.monitoring.own_suspects import is_lossy
 from flwr_robustcomp.strategies.nodes.sampling import Sampler, mark_rare_sampling
@@ -247,9 +246,8 @@ class Transport:
 
     def settle(self, validated: ValidatedReplies, arrays: ArrayRecord | None) -> None:
         """End a training round with its new model, if any. An update that was rejected does not stand in later."""
-        buffer = self.downlink_encoder.contents.buffer
-        if arrays is not None and isinstance(buffer, NegotiatedDeltaBuffer):
-            buffer.note_step(self.receiver.model, arrays)
+        if arrays is not None:
+            self.downlink_encoder.note_step(self.receiver.model, arrays)
         if self._stale_updates is not None:
             self._stale_updates.forget(rejection.node_id for rejection in validated.rejected)
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from flwr.app import Array
 
-from flwr_robustcomp import Arraywise, ByShape, ConfigurationError, Downlink, NonZeros, Packing, kernels, wire
+from flwr_robustcomp import Arraywise, ByShape, ConfigurationError, NonZeros, Packing, kernels, wire
 from flwr_robustcomp.compressors.arraywise.folding import LIFETIME, PACE, Folding, Subspace
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays
 from flwr_robustcomp.compressors.implicit_gram import ImplicitGram, rough_dots
@@ -246,7 +246,6 @@ def test_changed_bytes_give_a_wire_error_or_a_finite_vector():
         lambda: Packing(Arraywise(0.25), "array"),
         lambda: Packing(ByShape(Arraywise(0.25)), "array"),
         lambda: Packing(NonZeros(Arraywise(0.25))),
-        lambda: Downlink(Arraywise(0.25), model=None),
     ],
 )
 def test_folding_is_refused_where_no_server_would_watch_it(make):

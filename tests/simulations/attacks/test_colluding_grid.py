@@ -324,25 +324,26 @@ def test_the_wrapper_is_a_grid_and_passes_the_rest_on() -> None:
 
 
 @pytest.mark.parametrize("reply", ["weights", "update"])
-@pytest.mark.parametrize("downlink", ["replica", "quantised"])
-def test_a_packed_model_is_known_by_what_its_nodes_train_from(downlink: str, reply: Any) -> None:
-    step = torch.linspace(-1, 2, 300)
+def test_a_packed_model_is_known_by_what_its_nodes_train_from(reply: Any) -> None:
+    step = torch.linspace(-1, 2, 20_000)
     received: list[torch.Tensor] = []
 
     def train(w: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         received.append(w["w"])
         return {"w": w["w"] - step if reply == "weights" else step}
 
-    encoder = DownlinkEncoder(DOWNLINKS[downlink](), "arrays")
+    encoder = DownlinkEncoder(DOWNLINKS["auto"](), "arrays")
 
     def unpacking(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         return with_model(message, context, lambda dense: call_next(dense, context))
 
     mods: list[Mod] = [Accomplice(partitions={1}), unpacking]
     with InProcessGrid(app(train, mods), 4) as inner:
+        first = RecordDict({"arrays": wire.to_arrays({"w": step})})  # which travels exactly
+        encoder.pack(first["arrays"], [inner.create_message(first, "train", 1000, "1")], inner)
         for model_of in (encoder.contents.model_of, None):
             grid = ColludingGrid(inner, InnerProduct(epsilon=2.0), reply=reply, model_of=model_of)
-            model = wire.to_arrays({"w": torch.randn(300, generator=torch.Generator().manual_seed(1))})
+            model = wire.to_arrays({"w": torch.randn(20_000, generator=torch.Generator().manual_seed(1 if model_of else 2))})
             content = RecordDict({"arrays": model})
             messages = [grid.create_message(content, "train", node, "1") for node in inner.get_node_ids()]
             packed = encoder.pack(model, messages, grid)
@@ -353,15 +354,14 @@ def test_a_packed_model_is_known_by_what_its_nodes_train_from(downlink: str, rep
             assert torch.equal(wire.from_arrays(known)["w"], received[-1])
             assert not torch.equal(received[-1], wire.from_arrays(model)["w"])
             crafted, honest = (wire.from_arrays(replied(found[partition]))["w"] for partition in (1, 2))
-            base = received[-1] if reply == "weights" else torch.zeros(300)
+            base = received[-1] if reply == "weights" else torch.zeros(20_000)
             times = -2 if model_of else 1  # without it the reply stays as it is
             torch.testing.assert_close(crafted - base, times * (honest - base), rtol=1e-5, atol=1e-5)
             assert MARK not in found[1].content
 
 
 def test_liars_that_get_the_model_again_are_overwritten_too() -> None:
-    squares = {"name": "least-squares", "samples": 80, "dimension": 64}
-    scenario = small(problem=squares, attack="warm-up", downlink="replica", rounds=3)
+    scenario = small(problem={"name": "digits", "hidden": 256}, attack="warm-up", downlink="auto", rounds=3)
 
     def play(robbed: Collection[int]) -> list[Any]:
         """Return the replies of three rounds, with nodes that lose what they keep before the second."""

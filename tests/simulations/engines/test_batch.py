@@ -284,22 +284,16 @@ def test_messages_that_share_a_content_are_a_batch() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("base", [WIDE, DIGITS], ids=["squares", "digits"])
-@pytest.mark.parametrize("downlink", ["replica", "quantised"])
-def test_a_packed_model(downlink: str, base: dict[str, Any]) -> None:
-    sent = {"name": "replica", "bits": 1, "model_bits": 8} if downlink == "replica" else downlink
-    scenario = Scenario.parse({**base, "downlink": sent, "error_feedback": True, "strategy": normless(base)})
+def test_a_packed_model() -> None:
+    scenario = Scenario.parse({**WIDE, "downlink": "replica", "error_feedback": True, "strategy": normless(WIDE)})
     one_by_one, batched = (play_packed(scenario, batched) for batched in (False, True))
     assert batched.replies == one_by_one.replies and batched.states == one_by_one.states
     assert not any(one_by_one.calls)
-    assert batched.calls == [True] * (5 if downlink == "replica" else 4)  # in round 3 nodes are at two versions
+    assert batched.calls == [True] * 5  # in round 3 nodes are at two versions
     assert all(HELD in [key for key, *_ in reply[-1]] for replies in batched.replies for reply in replies)
     # Memory of one: who holds the same version holds the very same Arrays.
     kept = [state.array_records.get(ARRAYS) for state in batched.contexts]
-    if downlink == "replica":
-        assert kept[0] is not None and all(record is kept[0] for record in kept)
-    else:
-        assert kept == [None] * 10
+    assert kept[0] is not None and all(record is kept[0] for record in kept)
 
 
 def test_a_node_that_cannot_read_the_model_is_asked_by_itself() -> None:

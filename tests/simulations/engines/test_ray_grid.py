@@ -39,7 +39,7 @@ SCENARIOS: dict[str, Scenario] = {
 _LOCAL = {"name": "classification", "hidden": 4, "training": "local", "batch_size": 16, "learning_rate": 0.3, "device": "cpu"}
 _BY_ARRAY = {"granularity": "array", "error_feedback": True}
 _BOTH_WAYS = {
-    "problem": {"name": "least-squares", "samples": 80, "dimension": 64},
+    "problem": {"name": "digits", "hidden": 256},
     "strategy": {"name": "norm-threshold", "trim": "byzantine", "step_size": 0.4},
     "compressor": "drive",
     "error_feedback": True,
@@ -82,7 +82,6 @@ RUNS: dict[str, Scenario] = {
     "slow nodes": small(
         downlink="replica", asynchronous=True, node_seconds=[2.0, 1.0], node_mbit=1.0, **_BOTH_WAYS | {"compressor": "qsgd"}
     ),
-    "quantised downlink": small(downlink="quantised", **_BOTH_WAYS),
     "trusted root": small(
         problem=_LOCAL,
         byzantine=6,
@@ -104,7 +103,7 @@ RUNS: dict[str, Scenario] = {
             "others": "identity",
         },
         strategy={"name": "fed-nl", "trim": 0, "filters": "norm", "curvature": 1e-4},
-        downlink={"name": "replica", "bits": 8, "model_bits": 8},
+        downlink="auto",
     ),
 }
 

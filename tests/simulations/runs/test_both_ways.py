@@ -25,7 +25,8 @@ def _scenario(downlink: str, sampled: int, **changes: Any) -> Scenario:
     return small(**{**fields, "downlink": downlink, "sampled": sampled, "rounds": 4, **changes})
 
 
-RUNS = [_scenario("replica", 0), _scenario("quantised", 0), _scenario("replica", 5), _scenario("dense", 5)]
+LARGE = {"name": "digits", "hidden": 256}
+RUNS = [_scenario("replica", 0, problem=LARGE), _scenario("auto", 5, problem=LARGE), _scenario("dense", 5)]
 
 
 @pytest.mark.slow
@@ -46,9 +47,9 @@ def test_a_resumed_run_gives_the_same_records(scenario: Scenario, tmp_path: Path
 
 
 def test_a_run_counts_both_ways() -> None:
-    dense, packed = run_scenario(_scenario("dense", 0)), run_scenario(_scenario("replica", 0))
-    for plain, record in zip(dense[1:], packed[1:], strict=True):
-        assert plain["bytes_sent"] == plain["bytes_dense"] == record["bytes_dense"] == 10 * (128 + 64 * 8)
+    dense, packed = (run_scenario(_scenario(name, 0, problem=LARGE)) for name in ("dense", "replica"))
+    for plain, record in zip(dense[2:], packed[2:], strict=True):  # the first model travels whole
+        assert plain["bytes_sent"] == plain["bytes_dense"] == record["bytes_dense"]
         assert record["bytes_sent"] < plain["bytes_sent"] / 5
         assert (plain["forms"], record["forms"], record["resent"]) == ({}, {"replica": 10}, [])
         assert plain["bytes"] == record["bytes"]
@@ -94,6 +95,8 @@ def test_exactly_so_many_are_drawn(sampled: int) -> None:
 @pytest.mark.slow
 def test_a_network_learns_from_a_packed_model() -> None:
     base = {"rounds": 12, "error_feedback": True, "byzantine": 0, "strategy": {"name": "fed-avg", "step_size": 1.0}}
-    ends = {name: run_scenario(digits(**base, downlink=name))[-1]["loss"] for name in ("dense", "replica", "quantised")}
+    ends = {
+        name: run_scenario(digits(**base, problem=LARGE, downlink=name))[-1]["loss"] for name in ("dense", "replica", "auto")
+    }
     assert ends["replica"] == pytest.approx(ends["dense"], rel=0.1)
-    assert ends["quantised"] == pytest.approx(ends["dense"], rel=0.05)
+    assert ends["auto"] == pytest.approx(ends["dense"], rel=0.05)

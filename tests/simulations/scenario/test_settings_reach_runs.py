@@ -29,7 +29,7 @@ SETTINGS = {
     "root_samples": "9",
     "root_epochs": "3",
     "granularity": '"array"',
-    "downlink": '"quantised"',
+    "downlink": '"replica"',
     "sampled": "5",
     "strategy": '"fed-trimmed-avg"',
     "step": '"adam"',

@@ -306,7 +306,7 @@ def _setting(choice):
 def _exists(choice, run):
     """Whether an allowed choice is a setting of this run at all."""
     if run.api == "old":
-        return choice not in ('downlink = "quantised"', 'downlink = "replica"')
+        return choice != 'downlink = "replica"'
     return not (run.column == AROUND and choice == "seed")
 
 

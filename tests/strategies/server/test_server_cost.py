@@ -17,7 +17,6 @@ from flwr_robustcomp import (
     L1Sign,
     NonZeros,
     RobustCompressed,
-    Settings,
     Sign,
     SparseTernary,
     TopK,
@@ -148,35 +147,6 @@ def test_replies_that_wait_on_disk_are_expanded_once(decoded):
         for arrivals in (None, Arrivals(memory_limit=1e-9))
     )
     assert in_memory[0] == on_disk[0] > 0 and np.array_equal(in_memory[1], on_disk[1])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("downlink", ["replica", "quantised"])
-def test_nodes_that_forget_the_model_share_one_packing_of_it(monkeypatch, downlink):
-    packed, encode = [], Eden.encode
-    monkeypatch.setattr(Eden, "encode", lambda self, flat, rng: packed.append(flat.numel()) or encode(self, flat, rng))
-
-    def coordinates(forgetful):
-        def forget(message, context, call_next):
-            if context.node_config["partition-id"] < forgetful:
-                context.state.clear()
-            return call_next(message, context)
-
-        settings = Settings.from_run_config({"robustcomp.downlink": downlink, "robustcomp.error_feedback": False})
-        app = ClientApp(mods=[forget, settings.make_mod()])
-
-        @app.train()
-        def train(message, context):
-            arrays = ArrayRecord([message.content["arrays"]["0"].numpy() + 1])
-            return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
-
-        packed.clear()
-        with InProcessGrid(app, NODES) as grid:
-            settings.make_strategy(fraction_evaluate=0.0).start(grid, ArrayRecord([np.ones(SHAPE, np.float32)]), rounds)
-        return sum(packed)
-
-    rounds = 6
-    assert 0 < coordinates(forgetful=6) <= coordinates(forgetful=0) + rounds * D
 
 
 @pytest.mark.parametrize("stock", [FedAvg, FedAdam, FedAvgM])

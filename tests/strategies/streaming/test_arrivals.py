@@ -159,7 +159,7 @@ def test_flowers_strategies_wait_as_long(clock: Clock, own_start: bool) -> None:
 
 
 def test_a_node_that_cannot_read_the_model_gets_it_again_while_others_train(clock: Clock) -> None:
-    model = {"w": torch.randn(3000, generator=torch.Generator().manual_seed(0))}
+    model = {"w": torch.randn(30_000, generator=torch.Generator().manual_seed(0))}
     halved = app(lambda w: {"w": w["w"] / 2}, [CompressionMod(L1Sign())])
     strategy = NormThreshold(compressor=L1Sign(), downlink=Downlink(), **SAMPLING)
     with quiet_flower(), SlowGrid(clock, lambda _, i: 10.0 if i else 1.0, halved, 4) as grid:

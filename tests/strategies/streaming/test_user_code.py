@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
+import torch
 from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping
 
-from flwr_robustcomp import Arrivals, Checkpointed, Downlink, L1Sign, NormThreshold
+from flwr_robustcomp import Arrivals, Checkpointed, Downlink, L1Sign, NormThreshold, to_arrays
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.observers import Board
 from flwr_robustcomp.simulations import InProcessGrid
@@ -48,7 +49,7 @@ def test_reading_the_replies_changes_nothing_even_if_the_model_is_sent_again():
 
         strategy = kind(compressor=L1Sign(), downlink=Downlink())
         with InProcessGrid(APP, 4) as grid:
-            result = strategy.start(grid, MODEL, 3, evaluate_fn=lose_replica)
+            result = strategy.start(grid, to_arrays({"w": torch.linspace(-1, 1, 20_000)}), 3, evaluate_fn=lose_replica)
         assert list(strategy.reports[-1].resent) == [1000]
         return result
 

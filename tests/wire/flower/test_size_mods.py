@@ -18,7 +18,6 @@ TABLES = {
     "signs": {"compressor": "l1-sign", "downlink": "auto"},
     "each array": {"compressor": "l1-sign", "granularity": "array", "downlink": "replica"},
     "replica": {"downlink": "replica"},
-    "quantised": {"downlink": "quantised"},
     "estimates": {"compressor": "l1-sign", "strategy": {"name": "byz-ef21", "trim": 1}},
 }
 
