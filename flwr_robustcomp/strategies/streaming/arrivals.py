@@ -32,8 +32,8 @@ class Arrivals:
     Parameters
     ----------
     straggler_factor : float or None
-        Once most nodes have replied, a round may take this many times as long (1 or more), and at least a minute. A node that
-        misses three requests in a row is no longer awaited. None waits until Flower's timeout.
+        Once most nodes have replied, a round may take this many times as long (1 or more), and at least a minute. Slower nodes
+        are awaited in as many rounds as the unused time pays for. None waits until Flower's timeout.
     deadline : float or None
         Seconds after which a round proceeds with the replies so far. If round 1 has none by then, the timer restarts at
         the first reply.

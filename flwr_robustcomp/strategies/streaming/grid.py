@@ -8,7 +8,7 @@ import time
 import uuid
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from flwr.app import Message
 from flwr.serverapp import Grid
@@ -18,6 +18,7 @@ from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals, Pace
 from flwr_robustcomp.strategies.streaming.downloads import Downloads, kind_of
 from flwr_robustcomp.strategies.streaming.outages import RESTART_TIME, Outages
+from flwr_robustcomp.strategies.streaming.slow_nodes import SlowNodes
 from flwr_robustcomp.strategies.streaming.stream import Stream
 from flwr_robustcomp.wire.bundle import has_bundles, unbundled
 from flwr_robustcomp.wire.flower import LOG, Metadata, envelope
@@ -58,7 +59,7 @@ class Overdue:
     """Tracks unanswered requests: which nodes are busy, and which are too slow to wait for.
 
     Late replies are fetched in any case, because the SuperLink would keep them for hours. ``clock`` tells the time, and
-    ``advice`` ends the warning about a node that is too slow to count.
+    ``advice`` ends the warning about a slow node.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic, advice: str = "") -> None:
@@ -70,6 +71,7 @@ class Overdue:
         # By node and kind of message: a quick evaluation does not show that a node trains in time.
         self._misses: defaultdict[int, Counter[str]] = defaultdict(Counter)
         self._reported: set[int] = set()
+        self.slow_nodes: defaultdict[str, SlowNodes] = defaultdict(SlowNodes)  # by kind of message
 
     def add(
         self,
@@ -139,6 +141,8 @@ class Overdue:
         used = request.on_late is not None and request.on_late(request.metadata, reply)
         if not _is_of_the_node(reply):
             return True
+        if not reply.has_error():
+            self.slow_nodes[kind].record_reply(node, seconds)
         if used:
             self._misses[node].clear()
         elif seconds <= request.allowed:
@@ -146,7 +150,7 @@ class Overdue:
         elif node not in self._reported:
             self._reported.add(node)
             LOG.warning(
-                "\t> node %s took %.0f s to %s and rounds wait %.0f s, so it does not count. To wait for it, set "
+                "\t> node %s took %.0f s to %s and rounds wait %.0f s, so it misses rounds. To wait in all, set "
                 "robustcomp.arrivals.straggler_factor = 0 (None in Python), and any deadline or timeout above its time%s",
                 *(self.label(node), seconds, kind, request.allowed, self._advice),
             )
@@ -237,7 +241,8 @@ class GridStream(Stream):
 
     The wait for stragglers ends at `Arrivals.straggler_factor` times the time that a majority took. Any majority includes an
     honest node. So a Byzantine minority can neither prolong the round further, nor cut off a node that is within that factor of
-    the fastest honest one. Only a round on a SuperLink that would otherwise be lost waits `RESTART_TIME` longer.
+    the fastest honest one. `SlowNodes` moves unused time to rounds that wait for slower nodes, unless the user's `Arrivals` deal
+    with late replies. Only a round on a SuperLink that would otherwise be lost waits `RESTART_TIME` longer.
 
     Attributes
     ----------
@@ -264,6 +269,9 @@ class GridStream(Stream):
         self._timeout = math.inf if limit is None else limit
         self._end = self._begun + (math.inf if first is None else first)
         self._patience_ends = math.inf  # until most nodes have replied
+        self._slow_nodes = SlowNodes()  # the run's, from the first push on
+        self._slow: set[int] = set()  # the nodes for which the round may exceed its straggler limit
+        self._seconds: dict[int, float] = {}  # how long each node took for its last reply
         self._waiting: dict[str, Metadata] = {}
         self._sent_at: dict[str, float] = {}
         self._replied: set[int] = set()
@@ -294,9 +302,20 @@ class GridStream(Stream):
         """Send messages, or hold them while their nodes are busy. Messages that the Grid fails to send are not awaited."""
         if not self._pushed:
             self._overdue.free_restarted(self._grid)
+            if messages and self._factor is not None and not self._wait_for_busy:
+                self._plan_for_slow_nodes(messages)
         self._pushed += len(messages)
         self.held += messages
         self._send([message for message in messages if self._is_free(message) and not self._is_reserve(message)])
+
+    def _plan_for_slow_nodes(self, messages: Sequence[Message]) -> None:
+        """Make the slow nodes that sit out the reserve, which is asked only if the round lacks a majority."""
+        self._slow_nodes = self._overdue.slow_nodes[kind_of(messages[0].metadata)]
+        nodes = {message.metadata.dst_node_id for message in messages}
+        if reserve := set(filter(self._slow_nodes.sits_out, self._slow_nodes.among(nodes, self._timeout))):
+            needed = 0 if self._outages is None else self._outages.needed
+            fewest = max(len(nodes) // 2 + 1, needed)
+            self.pace = replace(self.pace, fewest=fewest, reserve=reserve, stalled_after=self._slow_nodes.limit)
 
     def _is_free(self, message: Message) -> bool:
         return not self._overdue.busy(message.metadata.dst_node_id, self._retry_after)
@@ -338,6 +357,7 @@ class GridStream(Stream):
         if self._outages is not None:
             self._outages.follow(dict(zip(ids, messages, strict=True)))
         self.unanswered.update(request.dst_node_id for request in sent.values())
+        self._slow |= self._slow_nodes.among(self.unanswered, self._timeout)
         self._sent_at.update(dict.fromkeys(sent, self._clock()))
 
     def stop(self) -> None:
@@ -381,7 +401,9 @@ class GridStream(Stream):
         if self._factor is not None and self._has_most:
             self._patience_ends = min(self._patience_ends, self._begun + max(_LEAST, self._factor * took))
         if not self._is_short or self._clock() >= self._patience_ends + RESTART_TIME:  # a killed node looks like a straggler
-            self._end = min(self._end, self._patience_ends)
+            awaits_slow = any(request.dst_node_id in self._slow for request in self._waiting.values())
+            savings = self._slow_nodes.savings if awaits_slow else 0.0
+            self._end = min(self._end, self._patience_ends + savings)
 
     def close(self) -> None:
         """Log why the round goes on without some nodes, and register their unanswered requests as overdue."""
@@ -394,10 +416,17 @@ class GridStream(Stream):
             waited = f"{self._end - self._begun:.0f} s, {self._factor:g} times what most nodes took and {_LEAST:g} s at least"
             LOG.warning("\t> the round went on after %s (arrivals.straggler_factor)", waited)
         took = self._clock() - self._begun
+        if self._patience_ends < math.inf:
+            self._slow_nodes.record_round(self._patience_ends - self._begun, took)
+        for node, seconds in self._seconds.items():
+            self._slow_nodes.record_reply(node, seconds)
         if self._factor is not None and not self._link.advised and took >= max(_LEAST, _SLOW * self.pace_took):
             self._link.advised = True
             LOG.info("\t> the round took %.0f s, and half of the nodes %.0f s: %s", took, self.pace_took, _ASYNCHRONOUS)
-        if busy := [message.metadata for message in self.held if self._limit_of(message.metadata) == math.inf]:
+        unsent = [message.metadata for message in self.held if self._limit_of(message.metadata) == math.inf]
+        if resting := [request for request in unsent if request.dst_node_id in self.pace.reserve]:
+            LOG.info("\t> sent nothing, too slow for every round to wait: %s", self._listed(resting))
+        if busy := [request for request in unsent if request.dst_node_id not in self.pace.reserve]:
             LOG.info("\t> sent nothing, still busy with an earlier round: %s", self._listed(busy))
         if slow := list(filter(self._is_lost, self._waiting.values())):
             LOG.info("\t> not waited for, late three times in a row: %s", self._listed(slow))
@@ -443,6 +472,8 @@ class GridStream(Stream):
                         self._overdue.answered(request, reply)
                         self._replied.add(node := request.dst_node_id)
                         self.arrived[node] = time.monotonic()
+                        if not reply.has_error():
+                            self._seconds[node] = now - self._sent_at[reply.metadata.reply_to_message_id]
                         (self._answered.add if self.pace.is_answer(reply) else self._answered.discard)(node)
                         self.unanswered.discard(node)
                 begun = self._begun if now <= self._begun + self._timeout else now
@@ -474,7 +505,8 @@ class GridStream(Stream):
         return self._begun + max(self.pace_took, min(factor * self.pace_took, self.pace.stalled_after))
 
     def _is_lost(self, request: Metadata) -> bool:
-        return self._factor is not None and self._overdue.lost(request.dst_node_id, kind_of(request))
+        node = request.dst_node_id
+        return self._factor is not None and node not in self._slow and self._overdue.lost(node, kind_of(request))
 
     def _more_may_come(self, in_vain: float) -> bool:
         """Pause, then return whether to poll again. ``in_vain`` is the last poll's duration if it found no reply, else 0."""

@@ -43,7 +43,7 @@ class Outages:
     """
 
     def __init__(self, grid: Grid, clock: Callable[[], float], needed: int, on_resend: Callable[[Message], None]) -> None:
-        self._grid, self._clock, self._needed, self._on_resend = grid, clock, needed, on_resend
+        self._grid, self._clock, self.needed, self._on_resend = grid, clock, needed, on_resend
         self.away: dict[int, Message] = {}
         self._sent: dict[str, tuple[Message, float | None]] = {}  # each with the time at which its node had connected
         self._unseen: set[str] = set()  # the messages that were sent since the last look
@@ -114,7 +114,7 @@ class Outages:
     def are_needed(self, answered: set[int], pending: Iterable[Metadata]) -> bool:
         """Whether the round lacks answers that the ``pending`` requests and the nodes that are away can still bring."""
         expected = {*self.away, *(request.dst_node_id for request in pending)}
-        return len(answered - expected) < self._needed <= len(answered | expected)  # a request for the model is no answer
+        return len(answered - expected) < self.needed <= len(answered | expected)  # a request for the model is no answer
 
     def awaited_until(self, answered: set[int], pending: Iterable[Metadata]) -> float:
         """Return the clock time until which the round waits for the nodes that are away."""

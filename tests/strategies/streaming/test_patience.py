@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 
 import pytest
@@ -90,8 +89,8 @@ def test_no_work_is_queued_on_a_busy_node(seconds, arrivals):
 
 
 @pytest.mark.slow
-def test_a_slow_node_costs_three_waits_and_counts_again_once_it_is_fast(clock, caplog):
-    strategy, ends = NormThreshold(compressor=Identity()), []
+def test_a_slow_node_counts_in_every_round_once_it_is_fast(clock, caplog):
+    strategy = NormThreshold(compressor=Identity())
 
     class QuickEvaluation(NoQueue):
         def push_messages(self, messages):
@@ -100,10 +99,57 @@ def test_a_slow_node_costs_three_waits_and_counts_again_once_it_is_fast(clock, c
             return super().push_messages(messages)
 
     with QuickEvaluation(clock, None, app(lambda w: w, [CompressionMod(Identity())]), 4, polled=True) as grid:
-        strategy.start(grid, to_arrays(MODEL), 55, evaluate_fn=lambda *_: ends.append(clock.now))
-    assert sum(end - start > 60 for start, end in itertools.pairwise(ends)) == 3
+        strategy.start(grid, to_arrays(MODEL), 20)
     assert all(1003 in report.kept for report in strategy.reports[-3:])
     assert caplog.text.count("straggler_factor = 0") == 1
+
+
+@pytest.mark.parametrize("times_slower", [11, 20])
+def test_a_slow_node_is_in_as_many_rounds_as_the_limits_pay_for(clock, times_slower):
+    reports = _rounds(clock, lambda _, i: 10.0 * times_slower if i == 3 else 10.0, 4, 30, grid=NoQueue)
+    counted = [1003 in report.kept for report in reports]
+    assert sum(counted) >= 0.85 * 30 * 9 / (times_slower - 1)
+    assert any(counted[-3:])
+    assert clock.now <= POLLS * POLLS * 30 * 100.0
+
+
+@given(
+    seconds=st.lists(st.sampled_from([0.0, 10.0, 95.0, 120.0, 400.0, math.inf]), min_size=1, max_size=7),
+    slow=st.sampled_from([10.0, 150.0]),
+)
+@settings(max_examples=effort(12, 100), deadline=None, derandomize=True)
+def test_late_attackers_prolong_a_run_no_further_than_the_limits(seconds, slow):
+    """Of seven nodes, four are quick, one may be slow, and two reply when they like."""
+
+    def delay(push, i):
+        return {4: slow, 5: seconds[push % len(seconds)], 6: seconds[(push // 2) % len(seconds)]}.get(i, 10.0)
+
+    with pytest.MonkeyPatch.context() as patch:
+        clock = Clock(patch)
+        reports = _rounds(clock, delay, 7, 12)
+    assert all({1000, 1001, 1002, 1003} <= set(report.kept) for report in reports)
+    assert clock.now <= POLLS * POLLS * 12 * 100.0
+
+
+def test_a_node_that_sits_out_is_asked_if_the_round_lacks_a_majority(clock):
+    """Two of five nodes fall silent while the slow one sits out."""
+    silent_from = []
+
+    class Watched(SlowGrid):
+        def push_messages(self, messages):
+            if len(messages) == 4 and clock.now > 2000 and not silent_from:
+                silent_from.append(clock.now)
+            return super().push_messages(messages)
+
+    reports = _rounds(clock, lambda _, i: math.inf if silent_from and i < 2 else 300.0 if i == 4 else 10.0, 5, 36, grid=Watched)
+    first = next(report for report in reports if 1000 in report.late)
+    assert set(first.kept) == {1002, 1003, 1004}
+
+
+def test_a_node_that_was_slow_once_is_in_every_round_after_its_late_reply(clock):
+    reports = _rounds(clock, lambda push, i: 300.0 if (push, i) == (1, 3) else 10.0, 4, 30)
+    counted = [1003 in report.kept for report in reports]
+    assert counted == sorted(counted) and sum(counted) >= 8
 
 
 def test_a_node_that_lost_its_message_is_asked_again_after_an_hour(clock):
