@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import functools
-import inspect
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, overload
 
-from flwr.app import MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg, Strategy
 
 from flwr_robustcomp import strategies
@@ -15,9 +12,10 @@ from flwr_robustcomp.component import Component
 from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.settings import TABLE, Settings
-from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed
+from flwr_robustcomp.strategies import CompressedStrategy, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import (
     KEYS,
+    MEANS,
     RULES,
     SAMPLING,
     check_hostable,
@@ -25,38 +23,33 @@ from flwr_robustcomp.strategies.flower.builtin import (
     flower_ancestors,
     has_rule,
     is_optimiser,
-    is_user_code,
+    is_plain,
     layers_of,
     sampling_of,
 )
-from flwr_robustcomp.strategies.flower.private import check_wrapped, is_private
+from flwr_robustcomp.strategies.flower.private import is_private
 from flwr_robustcomp.strategies.flower.private_settings import PRIVATE_DEFAULTS
+from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.strategies.protected import Protected
-from flwr_robustcomp.strategies.registry import OURS, find_strategy
+from flwr_robustcomp.strategies.registry import find_strategy
 from flwr_robustcomp.strategies.replies.metrics import median_metrics
 from flwr_robustcomp.strategies.server_step import Adagrad, Adam, Momentum, ServerStep, Yogi
 from flwr_robustcomp.wire.flower import LOG, OldApiStrategy
-from flwr_robustcomp.wire.protocol.old_api_records import numbers_of
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
 
-__all__ = ["check_stock", "configured_strategy", "is_stock_rule", "optimiser_of"]
-
-_MEANS = ("FedAvg", "FedProx", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad")
-"""Flower's strategies, in both APIs, that average the replies."""
+__all__ = ["check_stock", "configured_strategy", "optimiser_of"]
 
 _METRICS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn")
 _OLD_OPTIONS = ("initial_parameters", "evaluate_fn", "on_fit_config_fn", "on_evaluate_config_fn")
 
 
 @overload
-def configured_strategy(
-    stock: Strategy, run_config: Mapping[str, Any], **options: Any
-) -> CompressedStrategy | Decompressed | Protected: ...
+def configured_strategy(stock: Strategy, run_config: Mapping[str, Any], **options: Any) -> Protected: ...
 @overload
 def configured_strategy(stock: OldApiStrategy, run_config: Mapping[str, Any], **options: Any) -> OldStrategy: ...
-def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: Any) -> Strategy | OldApiStrategy:
+def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: Any) -> Protected | OldStrategy:
     """Return your strategy with the compression and the Byzantine defence that the run config specifies.
 
     The strategy keeps its sampling, callbacks, metrics, optimiser and overridden methods. If it reads the replies' arrays, it
@@ -90,13 +83,17 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
         require(downlink in ("auto", "dense"), f"{TABLE}.downlink", downlink, "auto or dense with Flower's old API")
         initial = settings.downlink.params.get("initial_arrays")
         require(not initial, f"{TABLE}.downlink.initial_arrays", initial, "false with Flower's old API")
-    new_api_only = isinstance(stock, OldApiStrategy) and bool(options.keys() & {*KEYS, *_METRICS})
-    if _is_plain(stock, (*_MEANS, *RULES)) and (new_api_only or settings.strategy.name not in OURS):
-        strategy: Any = _build_replacement(stock, settings, options)
+    if isinstance(stock, OldApiStrategy) and (new_only := sorted(options.keys() & {*KEYS, *_METRICS})):
+        raise ConfigurationError(
+            f"{new_only[0]} must be left out with Flower's old API: give {type(stock).__name__} its own options"
+        )
+    is_replaced = _settings_override(stock, settings, options)
+    if is_plain(stock) and not _names_a_defence(settings):
+        wrapped = _wrap_named(stock, settings, options)
     else:
-        strategy = _wrap_in_defence(stock, settings, options)
-    getattr(strategy, "defence", strategy).history.run_config = dict(run_config)
-    return strategy  # type: ignore[no-any-return]
+        wrapped = _wrap(stock, settings, options, is_replaced=is_replaced)
+    wrapped.defence.history.run_config = dict(run_config)
+    return wrapped
 
 
 def check_stock(strategy: Any) -> None:
@@ -107,7 +104,7 @@ def check_stock(strategy: Any) -> None:
 
 def optimiser_of(stock: Any) -> ServerStep | None:
     """Return this package's equivalent of the optimiser in an unmodified FedAvgM, FedAdam, FedAdagrad or FedYogi; else None."""
-    if not _is_plain(stock, _MEANS):
+    if not is_plain(stock, MEANS):
         return None
     name = flower_ancestors(stock)[0]
     if name == "FedAvgM":
@@ -118,19 +115,6 @@ def optimiser_of(stock: Any) -> ServerStep | None:
     return adaptive(stock.eta, stock.beta_1, stock.beta_2, stock.tau)
 
 
-def is_stock_rule(strategy: object) -> bool:
-    """Whether a strategy is one of Flower's robust rules, such as Krum, with no methods added or overridden."""
-    return _is_plain(strategy, RULES)
-
-
-def _is_plain(strategy: object, names: tuple[str, ...]) -> bool:
-    """Whether a strategy is one of the named Flower strategies, with no methods added, overridden or patched."""
-    user_classes = [vars(cls) for cls in type(strategy).__mro__[:-1] if is_user_code(cls)]
-    defines = any(inspect.isroutine(value) for members in user_classes for name, value in members.items() if name != "__init__")
-    patched = any(inspect.isfunction(getattr(type(strategy), name, None)) for name in vars(strategy))
-    return flower_ancestors(strategy)[0] in names and not defines and not patched
-
-
 def _is_linear(settings: Settings, options: Mapping[str, Any]) -> bool:
     """Whether the configured defence only drops and clips updates, so that a rule such as Krum can aggregate the rest."""
     params = settings.strategy.params
@@ -138,46 +122,70 @@ def _is_linear(settings: Settings, options: Mapping[str, Any]) -> bool:
     return plain and settings.strategy.name in ("robust-compressed", "norm-threshold") and not options.keys() & {"root", "step"}
 
 
-def _wrap_in_defence(strategy: Any, settings: Settings, options: Mapping[str, Any]) -> Protected | OldStrategy:
+def _strategy_class(settings: Settings) -> Any:
+    """Return the class of the strategy that the run config names."""
+    with settings._isolated(settings.strategy):
+        return find_strategy(f"{TABLE}.strategy", settings.strategy.name)
+
+
+def _names_a_defence(settings: Settings, kind: type = CompressedStrategy) -> bool:
+    """Whether the run config names a strategy on packed updates, of this ``kind``, and not one of Flower's."""
+    cls = _strategy_class(settings)
+    return isinstance(cls, type) and issubclass(cls, kind)
+
+
+def _wrap(strategy: Any, settings: Settings, options: Mapping[str, Any], *, is_replaced: bool) -> Protected | OldStrategy:
     """Wrap the app's strategy so that it aggregates the updates after the configured defence has filtered and clipped them."""
     core = layers_of(strategy)[-1]
     name = type(strategy).__name__
-    old_api = isinstance(strategy, OldApiStrategy)
+    if not _names_a_defence(settings):
+        allowed = f"one of this package's with {name}, whose own code runs"
+        raise ConfigurationError(f"{TABLE}.strategy must be {allowed}, got {settings.strategy.name!r}")
     overrides = sorted(options.keys() & {*SAMPLING, *KEYS, *_METRICS})
     if overrides:
-        if not _is_plain(strategy, (*_MEANS, *RULES)):
+        if not is_plain(strategy):
             raise ConfigurationError(f"{overrides[0]} must be an option of {name} itself, got it in configured_strategy")
         core = strategy = _with_options(core, {key: options[key] for key in overrides})
     if isinstance(core, FedAvg):
         check_parameters(core)
     if is_private(strategy) and "root" in options:  # or the defence would say that no filter uses it
         raise ConfigurationError(f"root must be left out with {name}, whose privacy guarantee it would void, got a function")
-    replaced = _settings_override(strategy, settings, options)
+
     sampling = {"min_train_nodes": 1, "min_available_nodes": 1} | sampling_of(core)
-    defence_settings = settings
-    if not replaced:
-        defence_settings = _with_fitting_defaults(settings, strategy, core, options)
-    defence = _build_strategy(defence_settings, sampling, options)
-    if not isinstance(defence, CompressedStrategy):
-        allowed = f"one of this package's with {name}, whose own code runs"
-        raise ConfigurationError(f"{TABLE}.strategy must be {allowed}, got {settings.strategy.name!r}")
-    protected: Any
-    if old_api:
-        from flwr_robustcomp.strategies.old_api.protected_fit import ProtectedFit  # noqa: PLC0415 - for the old API only
+    fitted = settings if is_replaced else _with_fitting_defaults(settings, strategy, core, options)
+    defence = _build_strategy(fitted, sampling, options)
+    replies: dict[str, Any] = {
+        "differences": settings.reply == "update",
+        "assumes_weights": "reply" not in settings.model_fields_set,
+        "replaced": is_replaced,
+    }
+    if not isinstance(strategy, OldApiStrategy):
+        return Protected(StrategyAdapter(strategy, defence.ledger, **replies), defence)
+    from flwr_robustcomp.strategies.old_api.protected_fit import OldAdapter  # noqa: PLC0415 - for the old API only
 
-        protected = ProtectedFit(strategy, defence, differences=settings.reply == "update")
+    return strategies.OldStrategy.around(OldAdapter(strategy, defence.ledger, **replies), defence)
+
+
+def _wrap_named(stock: Any, settings: Settings, options: Mapping[str, Any]) -> Protected | OldStrategy:
+    """Wrap the Flower strategy that the run config names, with the sampling, metrics and configs of the app's ``stock``."""
+    is_old = isinstance(stock, OldApiStrategy)
+    if is_old:
+        from flwr_robustcomp.strategies.old_api.protected_fit import metrics_functions_of  # noqa: PLC0415 - as above
+
+        metrics = metrics_functions_of(stock)
     else:
-        protected = Protected(strategy, defence, differences=settings.reply == "update")
-    check_wrapped(defence)
-    protected._adapter.replaced = replaced
-    protected._adapter.assumes_weights = "reply" not in settings.model_fields_set
-    vars(protected)["_params"] = settings.strategy.params
-    return protected  # type: ignore[no-any-return]
+        metrics = {name: getattr(stock, name) for name in _METRICS}
+    named: Protected = _build_strategy(settings, sampling_of(stock) | metrics, options)
+    if hasattr(stock, "proximal_mu"):
+        named.defence._train_config = {"proximal_mu" if is_old else "proximal-mu": stock.proximal_mu}
+    if not is_old:
+        return named
+    if not stock.accept_failures:
+        LOG.warning("accept_failures = False is not kept: set %s.policy.quorum = 1.0 if one failure should skip a round", TABLE)
+    return strategies.OldStrategy(named, **{name: getattr(stock, name) for name in _OLD_OPTIONS})
 
 
-def _build_strategy(
-    settings: Settings, inherited: Mapping[str, Any], options: Mapping[str, Any]
-) -> CompressedStrategy | Decompressed:
+def _build_strategy(settings: Settings, inherited: Mapping[str, Any], options: Mapping[str, Any]) -> Any:
     """Build the run config's strategy, with the options ``inherited`` from the app's, unless ``options`` overrides them.
 
     An inherited fraction of zero is set afterwards, because Flower's constructor would warn of it a second time.
@@ -193,19 +201,16 @@ def _build_strategy(
 
 def _settings_override(stock: Any, settings: Settings, options: Mapping[str, Any]) -> bool:
     """Whether the run config overrides the aggregation rule or optimiser of the app's strategy ``stock``; warns if so."""
-    if is_stock_rule(stock) and not _is_linear(settings, options):
+    if is_plain(stock, RULES) and not _is_linear(settings, options):
         if "root" not in options:
             source = "The rule that the settings name"
         else:
             source = "The rule of the root"
         LOG.warning("%s takes the place of %s's", source, type(stock).__name__)
         return True
-    if not (_is_plain(stock, _MEANS) and is_optimiser(stock)):
+    if not (is_plain(stock, MEANS) and is_optimiser(stock)):
         return False
-    with settings._isolated(settings.strategy):
-        factory = find_strategy(f"{TABLE}.strategy", settings.strategy.name)
-    takes_optimiser = isinstance(factory, type) and issubclass(factory, RobustCompressed)
-    if takes_optimiser and settings.step is None and "step" not in options:
+    if _names_a_defence(settings, RobustCompressed) and settings.step is None and "step" not in options:
         return False
     LOG.warning("%s takes its own step in place of %s's optimiser", settings.strategy.name, type(stock).__name__)
     return True
@@ -246,52 +251,3 @@ def _with_fitting_defaults(settings: Settings, strategy: Any, core: Any, options
         defaults.pop("trim", None)
     params = defaults | settings.strategy.params
     return settings.model_copy(update={"strategy": Component(name=settings.strategy.name, **params)})
-
-
-def _build_replacement(
-    stock: Any, settings: Settings, options: Mapping[str, Any]
-) -> CompressedStrategy | Decompressed | OldStrategy:
-    """Build the run config's strategy to replace the app's strategy ``stock``, keeping its sampling, metrics and optimiser."""
-    kept = sampling_of(stock)
-    old_api = isinstance(stock, OldApiStrategy)
-    if is_stock_rule(stock):
-        LOG.warning("The rule that the settings name takes the place of %s's", type(stock).__name__)
-    if old_api:
-        kept["train_metrics_aggr_fn"] = functools.partial(_old_metrics, stock.fit_metrics_aggregation_fn)
-        kept["evaluate_metrics_aggr_fn"] = functools.partial(_old_evaluation, stock.evaluate_metrics_aggregation_fn)
-        if not stock.accept_failures:
-            LOG.warning(
-                "accept_failures = False is not kept: set %s.policy.quorum = 1.0 if one failure should skip a round", TABLE
-            )
-    else:
-        kept |= {name: getattr(stock, name) for name in _METRICS}
-    optimiser = optimiser_of(stock)
-    if optimiser and not _settings_override(stock, settings, options):
-        kept["step"] = optimiser
-    strategy = _build_strategy(settings, kept, options)
-    if hasattr(stock, "proximal_mu"):
-        strategy._train_config = {"proximal_mu" if old_api else "proximal-mu": stock.proximal_mu}
-    if old_api:
-        return strategies.OldStrategy(strategy, **{name: getattr(stock, name) for name in _OLD_OPTIONS})
-    return strategy
-
-
-def _examples_and_metrics(replies: list[RecordDict], weight_key: str) -> list[tuple[int, dict[str, Any]]]:
-    """Return the (examples, metrics) pairs that the old API's aggregation functions take."""
-    from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS  # noqa: PLC0415 - for the old API only
-
-    metrics: list[dict[str, Any]] = [{**reply.get(OTHER_METRICS, {}), **reply["metrics"]} for reply in replies]
-    return [(values.pop(weight_key), values) for values in metrics]
-
-
-def _old_metrics(aggregate: Any, replies: list[RecordDict], weight_key: str) -> MetricRecord:
-    if not aggregate:
-        return MetricRecord()
-    return numbers_of(aggregate(_examples_and_metrics(replies, weight_key)))
-
-
-def _old_evaluation(aggregate: Any, replies: list[RecordDict], weight_key: str) -> MetricRecord:
-    pairs = _examples_and_metrics(replies, weight_key)
-    metrics = _old_metrics(aggregate, replies, weight_key)
-    metrics["loss"] = sum(examples * values["loss"] for examples, values in pairs) / sum(examples for examples, _ in pairs)
-    return metrics

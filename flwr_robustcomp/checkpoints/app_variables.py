@@ -20,8 +20,8 @@ from flwr.serverapp.strategy import Strategy
 from flwr_robustcomp.checkpoints.aliases import Origins, is_stateless
 from flwr_robustcomp.checkpoints.values import Decoder, Encoder
 from flwr_robustcomp.errors import ConfigurationError, in_words, printable
-from flwr_robustcomp.strategies.flower.builtin import is_of_the_app, is_overridden, is_user_code, layers_of
-from flwr_robustcomp.strategies.protected import server_of
+from flwr_robustcomp.strategies.flower.builtin import is_of_the_app, is_overridden, is_plain, is_user_code, layers_of
+from flwr_robustcomp.strategies.protected import Protected
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["AppVariables", "layer_names"]
@@ -33,8 +33,17 @@ _ABSENT = object()
 
 
 def layer_names(strategy: Strategy) -> dict[str, Strategy]:
-    """Name a strategy and those that it wraps as ``strategy``, ``strategy.strategy``, ... The plugin's proxy has no name."""
-    layers = [layer for layer in layers_of(strategy) if server_of(layer) is layer]
+    """Name a strategy and those that it wraps as ``strategy``, ``strategy.strategy``, and so on.
+
+    The wrapper of `configured_strategy` has no name. Where it holds no code of the app's but a defence, that is the last one.
+    """
+    layers = []
+    for layer in layers_of(strategy):
+        if type(layer) is not Protected:
+            layers.append(layer)
+        elif is_user_code(type(layer.defence)) and is_plain(layer.strategy):
+            layers.append(layer.defence)
+            break
     return {".".join(["strategy"] * depth): layer for depth, layer in enumerate(layers, start=1)}
 
 

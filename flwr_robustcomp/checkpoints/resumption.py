@@ -58,7 +58,7 @@ _REMEDY = "undo what you have changed since, or give another checkpoint folder"
 
 def name_of(strategy: Strategy) -> str:
     """Return the class name of a strategy, with any wrapped strategy in parentheses: ``Decompressed(FedAvg)``."""
-    if isinstance(strategy, Protected):
+    if type(strategy) is Protected:
         return name_of(strategy.defence)
     name = type(strategy).__name__
     return f"{name}({name_of(strategy.strategy)})" if isinstance(strategy, (Decompressed, *PRIVATE)) else name

@@ -41,9 +41,9 @@ from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, ask_remainin
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.observer import MetricNames
 from flwr_robustcomp.strategies.progress.tracker import Progress
-from flwr_robustcomp.strategies.protected import server_of
+from flwr_robustcomp.strategies.protected import Protected, server_of
 from flwr_robustcomp.strategies.report import RolledBack, RunId
-from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, RunsWrappedLoop
+from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 from flwr_robustcomp.wire.flower import LOG, start_options
 from flwr_robustcomp.wire.flower.grids import grids_in, has_superlink
 
@@ -84,7 +84,7 @@ class CheckpointedRun:
         self._path = options.path
         self._variables = variables
         self._notes = notes
-        looping = [strategy, strategy.strategy] if isinstance(strategy, RunsWrappedLoop) else [strategy]
+        looping = [strategy, strategy.looping] if isinstance(strategy, Protected) else [strategy]
         self._has_own_loop = any(is_overridden(layer, "start") for layer in looping)
         self._called = strategy  # the layer whose methods the loop calls
         self._is_in_call = False
@@ -145,8 +145,8 @@ class CheckpointedRun:
     ) -> tuple[Callable[..., Result], dict[str, Any]]:
         """Return the function that runs the rounds, and its arguments by name, the positional ones first."""
         if self._has_own_loop:
-            is_wrapped = isinstance(self._strategy, RunsWrappedLoop) and not is_overridden(self._strategy, "start")
-            declared = layers_of(self._strategy)[1].start if is_wrapped else self._strategy.start
+            is_wrapped = isinstance(self._strategy, Protected) and not is_overridden(self._strategy, "start")
+            declared = cast("Protected", self._strategy).looping.start if is_wrapped else self._strategy.start
             return self._strategy.start, start_arguments(declared, args, options)
         start = functools.partial(Strategy.start, wrapper)
         named = start_arguments(start, args, options)
@@ -216,7 +216,8 @@ class CheckpointedRun:
         for layer in layers_of(self._strategy):
             if isinstance(server := server_of(layer), PackedStrategy):
                 server.note_first_model(self._model)
-                whole = self._has_own_loop or layer is not self._strategy
+                reads_replies = layer is not server and is_overridden(layer, "aggregate_train", "aggregate_evaluate")
+                whole = self._has_own_loop or layer is not self._strategy or reads_replies
                 seconds = timeout if isinstance(timeout, int | float) else None
                 watched[grid_name] = server.begin(named[grid_name], seconds, whole=whole)
                 evaluate_fn = server.observed(evaluate_fn)

@@ -189,6 +189,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     seed: int | None = None
     trim: int | float = 0
     policy: Policy = of_transport("policy")
+    _compares_updates: ClassVar[bool] = True  # which then need one shape, and enough nodes from the first round on
     _sampled = False  # whether a subclass's configure_train has called this class's
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -259,7 +260,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         report = result.report
         validated = result.validated
         if result.arrays is None:
-            metrics = self.history.publish(replace(report, kept=(), skipped=report.skipped or ""), validated)
+            metrics = self.history.publish(replace(report, skipped=report.skipped or ""), validated)
             return None, MetricRecord({**result.metrics, **metrics}) if result.metrics else metrics
         if result.outcome is not None:  # any other round keeps the previous state
             self.carried = result.outcome.state
@@ -267,7 +268,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             return result.arrays, MetricRecord({**result.metrics, **self.history.publish(report, validated)})
         return result.arrays, self._publish(report, validated)
 
-    def _round_defence(self) -> StagedDefence | Aggregate:
+    def _round_defence(self) -> StagedDefence | Aggregate | None:
         return lambda round_: self.aggregate(round_, self._copy_carried())
 
     def _publish(self, report: RoundReport, validated: ValidatedReplies) -> MetricRecord:
@@ -303,7 +304,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         self._sampled = True
         if adapter is not None:
             vars(self).update(adapter.sampling())
-            if server_round == 1:
+            if server_round == 1 and self._compares_updates:
                 gather_nodes(need, grid, self)
                 need = replace(need, wanted=0)
         configure = super().configure_train if adapter is None else adapter.train_messages
@@ -321,9 +322,10 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         need: MinimumNodes,
     ) -> list[Message]:
         check_wrapped(self)
-        sampler = Sampler(type(self).__name__, self, lambda view: self.told(sample(view)), need)
+        plan = self._round_plan(server_round)
+        sampler = Sampler(plan.strategy, self, lambda view: self.told(sample(view)), need)
         messages = self._server.configure_train(
-            self._round_plan(server_round), arrays, grid, sampler, lambda ids: self.restore(renumbered(self.state(), ids))
+            plan, arrays, grid, sampler, lambda ids: self.restore(renumbered(self.state(), ids))
         )
         self._check_shapes()
         return messages
@@ -331,7 +333,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     def _check_shapes(self) -> None:
         expected = self.receiver.expected
         adapter = self._server.adapter
-        if any(request.layout != expected.layout for request in expected.personal.values()):
+        if self._compares_updates and any(request.layout != expected.layout for request in expected.personal.values()):
             sender = type(self if adapter is None else adapter.strategy).__name__
             raise ConfigurationError(
                 f"{sender} sends models of different shapes, whose updates cannot be compared: "

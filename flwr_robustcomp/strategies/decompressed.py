@@ -2,39 +2,99 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from types import SimpleNamespace
-from typing import Any, Literal
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal, Unpack
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
+from torch import Tensor
 
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.compressors.packing import Granularity, Packing
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_parameters, layers_of
-from flwr_robustcomp.strategies.flower.private import check_wrapped
-from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
+from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
+from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_nodes, check_parameters, is_overridden, layers_of
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
-from flwr_robustcomp.strategies.nodes.renumbering import renumbered
-from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, Sampler
+from flwr_robustcomp.strategies.monitoring.history import RunHistory
+from flwr_robustcomp.strategies.nodes.ledger import Ledger
+from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes
 from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.protected import Protected
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
-from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, RunsWrappedLoop
-from flwr_robustcomp.strategies.server.transport import Transport
+from flwr_robustcomp.strategies.server.packed_strategy import EvaluateFn
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["Decompressed"]
+__all__ = ["Decompressed", "NoDefence", "Undefended", "are_updates"]
 
 
-class Decompressed(RunsWrappedLoop, PackedStrategy):
+def are_updates(reply: str) -> bool:
+    """Whether the option ``reply`` says that the nodes send updates; `ConfigurationError` if it is neither kind."""
+    require(reply in ("weights", "update"), "reply", reply, "one of weights, update")
+    return reply == "update"
+
+
+class NoDefence(CompressedStrategy):
+    """The empty defence: the app's strategy gets every valid update, times ``step_size``, and may send models of any shape."""
+
+    _compares_updates = False
+
+    def __init__(self, *, step_size: float = 1.0, **options: Unpack[SharedOptions]) -> None:
+        check_step_size(step_size)
+        super().__init__(weight_required=True, **options)
+        self.step_size = step_size
+
+    def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
+        """Never run: without a defence, only the app's strategy combines the updates."""
+        raise NotImplementedError
+
+    def _round_defence(self) -> None:
+        return None
+
+    def _round_plan(self, server_round: int) -> RoundPlan:
+        return RoundPlan(server_round, "Decompressed", reads_padding=self.step_size == 1, step_size=self.step_size)
+
+    def _need(self) -> MinimumNodes:
+        return MinimumNodes(type(self._hosted).__name__, self.check_nodes)
+
+    @property
+    def _hosted(self) -> object:
+        return self._server.adapter and self._server.adapter.core
+
+    def check_nodes(self, nodes: int) -> None:
+        """Raise `ConfigurationError` if the app's strategy needs more nodes, as Bulyan may."""
+        check_nodes(self._hosted, nodes)
+
+    def summary(self) -> None:
+        """Log the configuration."""
+        LOG.info("\t├──> Decompressed %s:", type(self._hosted).__name__)
+        LOG.info("\t│\t└── Compressor: %s; step size: %g", self._compression, self.step_size)
+        super().summary()
+
+
+def _of_defence(name: str) -> Any:
+    return property(lambda self: getattr(self.defence, name), lambda self, value: setattr(self.defence, name, value))
+
+
+class Undefended:
+    """The attributes of a wrapper with `NoDefence`. The app's strategy does not hide them."""
+
+    step_size: float = _of_defence("step_size")
+    packing: Packing = _of_defence("packing")
+    arrivals: Arrivals = _of_defence("arrivals")
+    receiver: UpdateReceiver = _of_defence("receiver")
+    history: RunHistory = _of_defence("history")
+    ledger: Ledger = _of_defence("ledger")
+    reports: list[RoundReport] = _of_defence("reports")
+
+
+class Decompressed(Undefended, Protected):
     """Wrap a Flower strategy so that it works with compressed updates, which are validated and decompressed for it.
 
     The inner strategy receives an ordinary dense reply, w_t - gamma Q(x), for each valid compressed update Q(x). Here w_t is
@@ -108,75 +168,32 @@ class Decompressed(RunsWrappedLoop, PackedStrategy):
         require(isinstance(core, FedAvg), "strategy", strategy, "a FedAvg or a descendant of it, or a wrapper of one")
         check_hostable(strategy, "Decompressed")
         check_parameters(core)
-        packing = Packing.of(compressor, granularity, uncompressed)
-        receiver = UpdateReceiver(packing, weight_key=core.weighted_by_key, arrays_key=core.arrayrecord_key)
-        transport = Transport(receiver, on_round=on_round, policy=policy, downlink=downlink, arrivals=arrivals)
-        self._wrap(transport, StrategyAdapter(strategy, transport.history.ledger, wrapper="Decompressed"), step_size, reply)
-
-    def _wrap(self, transport: Transport, adapter: StrategyAdapter, step_size: float, reply: str) -> None:
-        check_step_size(step_size)
-        require(reply in ("weights", "update"), "reply", reply, "one of weights, update")
-        self.step_size = step_size
-        adapter.differences = reply == "update"
-        transport.receiver.weight_required = True
-        self._serve(transport)
-        self._serve_app(adapter)
-        check_wrapped(self)
-        self.strategy = adapter.strategy
-        self._adapter = adapter  # last: from now on, other attributes are the strategy's
-
-    @property
-    def _packed(self) -> PackedStrategy:
-        return self
+        defence = NoDefence(
+            compressor=Packing.of(compressor, granularity, uncompressed),
+            step_size=step_size,
+            on_round=on_round,
+            policy=policy,
+            downlink=downlink,
+            arrivals=arrivals,
+            arrayrecord_key=core.arrayrecord_key,
+        )
+        super().__init__(
+            StrategyAdapter(strategy, defence.ledger, wrapper="Decompressed", differences=are_updates(reply)), defence
+        )
 
     def start(self, grid: Grid, initial_arrays: ArrayRecord, *args: Any, **kwargs: Any) -> Result:
         """Run the training, through the inner strategy's ``start`` if it overrides that method."""
-        if type(self.strategy).start is Strategy.start and "start" not in vars(self.strategy):
-            return PackedStrategy.start(self, grid, initial_arrays, *args, **kwargs)
         return super().start(grid, initial_arrays, *args, **kwargs)
 
-    def state(self) -> RecordDict:
-        """Return the checkpoint state: the inner strategy's records, and each node's rejection counts."""
-        return RecordDict({**stateful(self.strategy).state(), **self._server.save()})
+    def begin(self, grid: Grid, timeout: float | None = 3600, *, whole: bool | None = None) -> Grid:
+        """Return the Grid for a loop of your own, as `CompressedStrategy.begin` does."""
+        reads_replies = is_overridden(self, "aggregate_train", "aggregate_evaluate")
+        return self.defence.begin(grid, timeout, whole=True if reads_replies else whole)
 
-    def restore(self, state: RecordDict) -> None:
-        """Resume from a checkpoint made by `state`; raise `ConfigurationError` if it lacks valid rejection counts."""
-        stateful(self.strategy).restore(state)
-        self._server.resume_from(state)
+    def observed(self, evaluate_fn: EvaluateFn | None) -> EvaluateFn | None:
+        """Return the ``evaluate_fn`` for a loop of your own, as `CompressedStrategy.observed` does."""
+        return self.defence.observed(evaluate_fn)
 
-    def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
-        """Raise `ConfigurationError` unless the checkpoint state is valid for the inner strategy and this model."""
-        check_state(self.strategy, state, model)
-
-    def summary(self) -> None:
-        """Log the configuration of this wrapper and of the strategy inside it."""
-        LOG.info("\t├──> Decompressed %s:", type(self.strategy).__name__)
-        LOG.info("\t│\t└── Compressor: %s; step size: %g", self._compression, self.step_size)
-        self._log_version()
-        self.strategy.summary()
-
-    def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Let the inner strategy sample from the nodes that are not in quarantine; record the model and the sampled nodes."""
-        check_wrapped(self)
-        config.update(self._train_config)
-        adapter = self._adapter
-        options: Any = SimpleNamespace(**{"fraction_train": 1.0, "configrecord_key": "config", **adapter.sampling()})
-        draw = functools.partial(adapter.train_messages, server_round, arrays, config)
-        sampler = Sampler(type(self).__name__, options, draw, MinimumNodes(type(adapter.core).__name__, self.check_nodes))
-        return self._server.configure_train(self._round_plan(server_round), arrays, grid, sampler, self._renumber)
-
-    def _renumber(self, new_ids: Mapping[int, int]) -> None:
-        self._server.resume_from(renumbered(self._server.save(), new_ids))
-
-    def _round_plan(self, server_round: int) -> RoundPlan:
-        return RoundPlan(server_round, "Decompressed", reads_padding=self.step_size == 1, step_size=self.step_size)
-
-    def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Validate and decompress the replies, and let the inner strategy aggregate them."""
-        result = self._server.aggregate_train(self._round_plan(server_round), replies, None)
-        return result.arrays, MetricRecord({**(result.metrics or {}), **self.history.publish(result.report, result.validated)})
-
-    def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Let the inner strategy build the evaluation messages, and record which nodes it sampled."""
-        sample = functools.partial(self._adapter.evaluate_messages, server_round, arrays, config, grid)
-        return self._server.configure_evaluate(arrays, grid, sample)
+    def check_nodes(self, nodes: int) -> None:
+        """Raise `ConfigurationError` if the inner strategy needs more nodes, as Bulyan may."""
+        self.defence.check_nodes(nodes)

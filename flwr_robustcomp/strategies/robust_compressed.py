@@ -355,7 +355,7 @@ class RobustCompressed(CompressedStrategy):
             return replace(outcome, step=outcome.step.dense())
         return outcome
 
-    def _round_defence(self) -> StagedDefence | Aggregate:
+    def _round_defence(self) -> StagedDefence | Aggregate | None:
         """Let the server run the stages, unless `aggregate` is overridden. The step then needs no dense vector."""
         if getattr(self.aggregate, "__func__", None) is not _OWN_AGGREGATE:
             return super()._round_defence()

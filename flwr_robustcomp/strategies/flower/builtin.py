@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import math
 import site
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 __all__ = [
     "FLOWER_STRATEGIES",
     "KEYS",
+    "MEANS",
     "NEED_CLIENTS",
     "RULES",
     "SAMPLING",
@@ -58,6 +60,7 @@ __all__ = [
     "is_of_the_app",
     "is_optimiser",
     "is_overridden",
+    "is_plain",
     "is_user_code",
     "layers_of",
     "sampling_of",
@@ -84,6 +87,9 @@ FLOWER_STRATEGIES: dict[str, type[FedAvg]] = {
 
 Averages are weighted by reported example counts; Krum, MultiKrum's selection, the median and the trimmed mean are not.
 """
+
+MEANS = ("FedAvg", "FedProx", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad")
+"""Flower's strategies, in both APIs, that average the replies."""
 
 RULES = ("FedMedian", "FedTrimmedAvg", "Krum", "MultiKrum", "Bulyan")
 """Flower's strategies, in both APIs, that have a robust aggregation rule."""
@@ -193,7 +199,7 @@ def check_hostable(strategy: Any, wrapper: str) -> None:
         name = type(layer).__name__
         if is_instance(layer, "Checkpointed"):
             raise ConfigurationError(f"strategy must be your own, got {name}: write {name}({wrapper}(...), ...)")
-        if is_instance(layer, "PackedStrategy", "OldStrategy", "Facade"):
+        if is_instance(layer, "CompressedStrategy", "Facade"):
             remedy = "pass the plain strategy, and give trial or compare an app without the plugin"
             raise ConfigurationError(f"strategy must take dense replies, got {name}, which has the plugin already: {remedy}")
         for beginning, why in _REFUSED.items():
@@ -234,6 +240,14 @@ def has_rule(strategy: object) -> bool:
 def is_optimiser(strategy: object) -> bool:
     """Whether a strategy of either API derives from one of Flower's server optimisers."""
     return not {"FedAvgM", "FedOpt"}.isdisjoint(flower_ancestors(strategy))
+
+
+def is_plain(strategy: object, names: tuple[str, ...] = (*MEANS, *RULES)) -> bool:
+    """Whether a strategy is one of the named Flower strategies, with no methods added, overridden or patched."""
+    user_classes = [vars(cls) for cls in type(strategy).__mro__[:-1] if is_user_code(cls)]
+    defines = any(inspect.isroutine(value) for members in user_classes for name, value in members.items() if name != "__init__")
+    patched = any(inspect.isfunction(getattr(type(strategy), name, None)) for name in vars(strategy))
+    return flower_ancestors(strategy)[0] in names and not defines and not patched
 
 
 def is_user_code(definition: object) -> bool:

@@ -57,7 +57,7 @@ def check_settings(strategy: Any, wrapper: str, *, server_clips: bool) -> None:
 
 def _rules(strategy: Any, server_clips: bool) -> Iterator[tuple[str, _Rule]]:
     cls = package_class(strategy)
-    is_known = cls.__name__ in ("RobustCompressed", "NormThreshold", "Decompressed")
+    is_known = cls.__name__ in ("RobustCompressed", "NormThreshold", "NoDefence")
     is_unchanged = not is_overridden(strategy, "aggregate", "aggregate_train")
     yield "strategy", (is_known and is_unchanged, type(strategy).__name__, "robust-compressed or norm-threshold")
 

@@ -59,16 +59,14 @@ NO_RESULT = "the inner strategy gave no result"
 class Combined:
     """The result of aggregation: the next model, or the reason why the round is skipped.
 
-    ``quorum`` is false if the skipped round counts towards the limit of consecutive failures that aborts the run. ``counted``
-    is false if the round's report should list no update as kept. ``failed`` is set if the app's strategy has raised an
-    exception, or computed values that are not finite.
+    ``quorum`` is false if the skipped round counts towards the limit of consecutive failures that aborts the run. ``failed``
+    is set if the app's strategy has raised an exception, or computed values that are not finite.
     """
 
     model: NextModel | None = None
     metrics: Mapping[str, Any] | None = None
     skipped: str | None = None
     quorum: bool = True
-    counted: bool = True
     failed: bool = False
 
 
@@ -98,13 +96,22 @@ class StrategyAdapter:
     base: ClassVar[type] = FedAvg
     zeroes_integers: ClassVar[bool] = False  # whether the mean of an integer array is 0
     has_named_arrays: ClassVar[bool] = True
-    assumes_weights = False
     decodes_replies = False
 
-    def __init__(self, strategy: Any, ledger: Ledger, *, wrapper: str | None = None, differences: bool = False) -> None:
+    def __init__(
+        self,
+        strategy: Any,
+        ledger: Ledger,
+        *,
+        wrapper: str | None = None,
+        differences: bool = False,
+        assumes_weights: bool = False,
+        replaced: bool = False,
+    ) -> None:
         self.wrapper = wrapper
         self.differences = differences
-        self.replaced = False
+        self.assumes_weights = assumes_weights
+        self.replaced = replaced
         self._further: tuple[Sequence[Any], Mapping[str, Any]] = ((), {})
         self.guard = Guard()
         self._ledger = ledger
@@ -262,13 +269,11 @@ class StrategyAdapter:
             with np.errstate(over="ignore", invalid="ignore"):  # overflow is detected afterwards
                 combined = combine()
         except SkippedRound as skipped:
-            return Combined(skipped=str(skipped), counted=False)
+            return Combined(skipped=str(skipped))
         except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
             all_came = len(given) >= len(expected.nodes)
             self.guard.raise_if_own(self.method, error, layers_of(self.strategy), list(contents), all_came=all_came)
-            combined = Combined(
-                skipped=f"the inner strategy raised {in_words(error)}", quorum=False, counted=False, failed=True
-            )
+            combined = Combined(skipped=f"the inner strategy raised {in_words(error)}", quorum=False, failed=True)
         else:
             if combined.failed and self.has_own_code:
                 self.guard.blame_nodes(self.method, list(contents))
@@ -361,7 +366,7 @@ class StrategyAdapter:
             what = "the inner strategy's result"
         else:
             what = "what the inner strategy carries to the next round"
-        return Combined(None, metrics, f"{what} is not finite", counted=self.wrapper is not None, failed=True)
+        return Combined(None, metrics, f"{what} is not finite", failed=True)
 
     def sum_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         """Call the strategy's ``aggregate_evaluate``. If a node makes an override fail, return the metrics' medians."""

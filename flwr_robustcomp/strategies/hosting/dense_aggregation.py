@@ -65,7 +65,7 @@ class DenseAggregation:
         self.adapter.decodes_replies = decoded_replies.was_decoded
         if not arrays:  # an override may choose to keep the model, or have one for each group of nodes
             chosen = self.adapter.has_own_code or bool(decoded.expected.personal)
-            return Combined(None, metrics or {}, NO_RESULT, quorum=chosen, counted=self.adapter.wrapper is not None)
+            return Combined(None, metrics or {}, NO_RESULT, quorum=chosen)
         return self.adapter.checked(decoded, self._finish(decoded_replies, arrays), metrics or {})
 
     def _decoded_replies(self, decoded: AcceptedUpdates) -> DecodedReplies:

@@ -1,18 +1,17 @@
-"""Runs a strategy of Flower's old API inside this package's `Server`, optionally behind a Byzantine defence."""
+"""`OldAdapter`, which runs the app's strategy of Flower's old API inside a `Server`."""
 
 from __future__ import annotations
 
 import functools
 from collections import UserList
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import SAMPLING
 from flwr_robustcomp.strategies.flower.guards import Guard
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further
@@ -20,6 +19,7 @@ from flwr_robustcomp.strategies.hosting import NO_RESULT, Aggregate, Combined, S
 from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.old_api.replies import (
+    OTHER_METRICS,
     AvailableClients,
     metrics_of,
     metrics_records,
@@ -29,20 +29,31 @@ from flwr_robustcomp.strategies.old_api.replies import (
     request_to,
     scalars_of,
 )
-from flwr_robustcomp.strategies.old_api.strategy import OldCall, OldStrategy
-from flwr_robustcomp.strategies.protected import Facade
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
-from flwr_robustcomp.wire.flower import ClientManager, FitRes, OldApiStrategy, Parameters, Scalar
+from flwr_robustcomp.wire.flower import ClientProxy, FitRes, Parameters, Scalar
 from flwr_robustcomp.wire.flower.old_strategies import OldFedAvg
 from flwr_robustcomp.wire.npy import each_stored, record_of
 from flwr_robustcomp.wire.protocol.old_api_records import WEIGHT_KEY, numbers_of
 
-__all__ = ["HostedFit", "OldAdapter", "ProtectedFit"]
+__all__ = ["OldAdapter", "OldCall", "metrics_functions_of"]
 
 _FIT_METRICS = "fit_metrics_aggregation_fn"
 
 _Pairs = list[tuple[int, dict[str, Scalar]]]
 """The example counts and metrics that the old API's aggregation functions take."""
+
+
+@dataclass
+class OldCall:
+    """What only the old API has, of the call in progress."""
+
+    # The arguments, for a hosted strategy
+    manager: Any = None
+    results: list[Any] = field(default_factory=list)
+    failures: list[Any] = field(default_factory=list)
+    # Its answers
+    proxies: dict[int, ClientProxy] = field(default_factory=dict)  # the sampled clients, by node
+    metrics: Mapping[str, Any] | None = None  # which need not be numbers
 
 
 class _LazyTensors(UserList[bytes]):
@@ -122,7 +133,7 @@ class OldAdapter(StrategyAdapter):
     def combine_packed(self, defended: KeptUpdates) -> Combined:
         """Do what a stock mean or optimiser does, which may accept no failures."""
         if self._failures(defended) and not self.core.accept_failures:
-            return Combined(None, {}, NO_RESULT, quorum=False, counted=False)
+            return Combined(None, {}, NO_RESULT, quorum=False)
         combined = super().combine_packed(defended)
         self.old_call.metrics = combined.metrics
         return replace(combined, metrics={})
@@ -232,33 +243,28 @@ def _updated(returned: Mapping[str, Scalar], numbers: MetricRecord) -> dict[str,
     return {**returned, **{name: value for name, value in scalars_of(numbers).items() if returned.get(name) != value}}
 
 
-class HostedFit(OldStrategy):
-    """Base class of this package's wrappers for old-API strategies. The wrapped strategy builds the configs and evaluates."""
-
-    strategy: Any
-
-    def _first_model(self, client_manager: ClientManager) -> Parameters | None:
-        parameters: Parameters | None = self.strategy.initialize_parameters(client_manager)
-        return parameters
-
-    def _evaluated(self, server_round: int, parameters: Parameters) -> Any:
-        return self.strategy.evaluate(server_round, parameters)
-
-    def _config(self, kind: str, server_round: int) -> dict[str, Scalar]:
-        return {}
+def metrics_functions_of(strategy: Any) -> dict[str, Any]:
+    """Return the metrics functions of the old API's FedAvg as the options of the new one."""
+    return {
+        "train_metrics_aggr_fn": functools.partial(_old_metrics, strategy.fit_metrics_aggregation_fn),
+        "evaluate_metrics_aggr_fn": functools.partial(_old_evaluation, strategy.evaluate_metrics_aggregation_fn),
+    }
 
 
-class ProtectedFit(Facade, HostedFit):
-    """Adds a Byzantine defence to an old-API strategy, like `Protected`. That strategy sees rejected replies as failures."""
+def _examples_and_metrics(replies: list[RecordDict], weight_key: str) -> list[tuple[int, dict[str, Any]]]:
+    """Return the (examples, metrics) pairs that the old API's aggregation functions take."""
+    metrics: list[dict[str, Any]] = [{**reply.get(OTHER_METRICS, {}), **reply["metrics"]} for reply in replies]
+    return [(values.pop(weight_key), values) for values in metrics]
 
-    def __init__(self, strategy: OldApiStrategy, defence: CompressedStrategy, *, differences: bool = False) -> None:
-        self._wrap(OldAdapter(strategy, defence.ledger, differences=differences), defence)
-        vars(self)["_asked"] = {"train": {}, "evaluate": {}}
 
-    @property
-    def _packed(self) -> CompressedStrategy:
-        return self.defence
+def _old_metrics(aggregate: Any, replies: list[RecordDict], weight_key: str) -> MetricRecord:
+    if not aggregate:
+        return MetricRecord()
+    return numbers_of(aggregate(_examples_and_metrics(replies, weight_key)))
 
-    def _first_model(self, client_manager: ClientManager) -> Parameters | None:
-        self.defence.summary()
-        return super()._first_model(client_manager)
+
+def _old_evaluation(aggregate: Any, replies: list[RecordDict], weight_key: str) -> MetricRecord:
+    pairs = _examples_and_metrics(replies, weight_key)
+    metrics = _old_metrics(aggregate, replies, weight_key)
+    metrics["loss"] = sum(examples * values["loss"] for examples, values in pairs) / sum(examples for examples, _ in pairs)
+    return metrics

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Self, cast
 
 from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.strategies.base import CompressedStrategy
+from flwr_robustcomp.strategies.old_api.protected_fit import OldAdapter, OldCall
 from flwr_robustcomp.strategies.old_api.replies import (
     AvailableClients,
     evaluations,
@@ -22,7 +23,7 @@ from flwr_robustcomp.strategies.old_api.replies import (
     scalars_of,
     trained,
 )
-from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
+from flwr_robustcomp.strategies.protected import Facade, server_of
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.downlink.records import HEADER
@@ -42,7 +43,7 @@ from flwr_robustcomp.wire.flower import (
 from flwr_robustcomp.wire.flower.callers import old_servers_rounds
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
-__all__ = ["OldCall", "OldStrategy"]
+__all__ = ["OldStrategy"]
 
 ConfigFn = Callable[[int], dict[str, Scalar]]
 EvaluateFn = Callable[[int, list[Any], dict[str, Scalar]], tuple[float, dict[str, Scalar]] | None]
@@ -50,20 +51,7 @@ EvaluateFn = Callable[[int, list[Any], dict[str, Scalar]], tuple[float, dict[str
 _ROUND = "server-round"
 
 
-@dataclass
-class OldCall:
-    """What only the old API has, of the call in progress."""
-
-    # The arguments, for a hosted strategy
-    manager: Any = None
-    results: list[Any] = field(default_factory=list)
-    failures: list[Any] = field(default_factory=list)
-    # Its answers
-    proxies: dict[int, ClientProxy] = field(default_factory=dict)  # the sampled clients, by node
-    metrics: Mapping[str, Any] | None = None  # which need not be numbers
-
-
-class OldStrategy(OldApiStrategy):
+class OldStrategy(Facade, OldApiStrategy):
     """Adapt a strategy of this package to Flower's old API: ``flwr.server.ServerApp(server_fn=...)`` and its clients.
 
     Parameters
@@ -94,6 +82,8 @@ class OldStrategy(OldApiStrategy):
     0.5
     """
 
+    _asked: Mapping[str, Mapping[int, Message]] = {"train": {}, "evaluate": {}}  # the latest requests, by kind and node
+
     def __init__(
         self,
         strategy: Strategy,
@@ -103,32 +93,41 @@ class OldStrategy(OldApiStrategy):
         on_fit_config_fn: ConfigFn | None = None,
         on_evaluate_config_fn: ConfigFn | None = None,
     ) -> None:
-        receiver = getattr(strategy, "receiver", None)
         allowed = "a strategy of flwr_robustcomp (DecompressedFit is for those of flwr.server.strategy)"
-        require(isinstance(receiver, UpdateReceiver), "strategy", strategy, allowed)
-        self.strategy = strategy
+        require(isinstance(server_of(strategy), CompressedStrategy), "strategy", strategy, allowed)
         self.initial_parameters = initial_parameters
         self.evaluate_fn = evaluate_fn
         self.on_fit_config_fn = on_fit_config_fn
         self.on_evaluate_config_fn = on_evaluate_config_fn
-        self._asked: dict[str, dict[int, Message]] = {"train": {}, "evaluate": {}}
+        vars(self).update(strategy=strategy, defence=server_of(strategy))
 
-    def __getattr__(self, name: str) -> Any:
-        """Forward attribute lookups to the wrapped strategy."""
-        if name == "strategy" or name.startswith("__"):  # not yet set, while a copy is made
-            raise AttributeError(name)
-        return getattr(self.strategy, name)
+    @classmethod
+    def around(cls, adapter: OldAdapter, defence: CompressedStrategy) -> Self:
+        """Return the app's own strategy of the old API behind a defence, as `Protected` does for the new API."""
+        wrapped = cls.__new__(cls)
+        wrapped._wrap(adapter, defence)
+        return wrapped
+
+    def _adopt(self, strategy: Any) -> None:
+        if self._hosts:
+            super()._adopt(strategy)
+        else:
+            self.defence = cast("CompressedStrategy", server_of(strategy))
+
+    @property
+    def _hosts(self) -> bool:
+        """Whether ``strategy`` is the app's, of the old API. It then has the first model, the configs and the evaluation."""
+        return isinstance(self.strategy, OldApiStrategy)
 
     @property
     def _packed(self) -> Any:
-        """The new-API strategy of this package that runs the rounds and reads the compressed replies."""
-        return self.strategy
+        """The strategy of the new API that gets the calls of a round."""
+        return self.defence if self._hosts else self.strategy
 
     @property
     def _call(self) -> OldCall:
-        """The call that a hosted old-API strategy sees; without one, a new call that nobody reads."""
-        adapter = getattr(getattr(self._packed, "_server", None), "adapter", None)
-        return getattr(adapter, "old_call", OldCall())
+        """The call that the app's strategy sees; without one, a new call that nobody reads."""
+        return cast("OldCall", self._adapter.old_call) if self._hosts else OldCall()
 
     def initialize_parameters(self, client_manager: ClientManager) -> Parameters:
         """Return the first model, and log the configuration.
@@ -139,11 +138,14 @@ class OldStrategy(OldApiStrategy):
             If there is no first model, ``policy.keep_best`` is set and the server does not tell its last round, or
             `Arrivals` say when a round ends.
         """
-        _check_arrivals(self._packed.arrivals)
-        metric = self._packed.history.policy.keep_best
+        _check_arrivals(self.defence.arrivals)
+        metric = self.defence.history.policy.keep_best
         allowed = "empty unless Flower's Server.fit runs the rounds of the old API, as it does with server_fn"
         require(not metric or old_servers_rounds() is not None, "policy.keep_best", metric, allowed)
-        parameters = self._first_model(client_manager)
+        self._packed.summary()
+        parameters: Parameters | None = (
+            self.strategy.initialize_parameters(client_manager) if self._hosts else self.initial_parameters
+        )
         if parameters is None:
             raise ConfigurationError(
                 "pass initial_parameters=ndarrays_to_parameters(weights) to your strategy, "
@@ -151,13 +153,9 @@ class OldStrategy(OldApiStrategy):
             )
         return parameters
 
-    def _first_model(self, client_manager: ClientManager) -> Parameters | None:
-        self.strategy.summary()
-        return self.initial_parameters
-
     def evaluate(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
         """Evaluate on the server, if there is a function for it. The last round's evaluation is that of the best model."""
-        history = self._packed.history
+        history = self.defence.history
         model = model_of(parameters) if server_round or history.policy.keep_best else None
         with history.guarding(model):
             evaluation = self._evaluated(server_round, parameters)
@@ -178,7 +176,7 @@ class OldStrategy(OldApiStrategy):
         parameters = vars(self).pop("_last_model", None)
         if parameters is None:
             return None
-        progress = self._packed.history.progress
+        progress = self.defence.history.progress
         progress.log_best()
         if progress.best.arrays is None or progress.best.round_ == server_round:
             return None
@@ -186,11 +184,15 @@ class OldStrategy(OldApiStrategy):
         return self._evaluated(server_round, parameters)
 
     def _evaluated(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
+        if self._hosts:
+            return self.strategy.evaluate(server_round, parameters)  # type: ignore[no-any-return]
         if self.evaluate_fn is None:
             return None
         return self.evaluate_fn(server_round, parameters_to_ndarrays(parameters), {})
 
     def _config(self, kind: str, server_round: int) -> dict[str, Scalar]:
+        if self._hosts:
+            return {}
         function = self.on_fit_config_fn if kind == "train" else self.on_evaluate_config_fn
         return {} if function is None else function(server_round)
 
@@ -207,7 +209,7 @@ class OldStrategy(OldApiStrategy):
         """Let the wrapped strategy validate, filter and aggregate the results; return the new model, if any, and metrics."""
         (arrays, metrics), hosted_metrics = self._aggregate("train", server_round, results, failures)
         if server_round == old_servers_rounds():
-            history = self._packed.history
+            history = self.defence.history
             history.log_deviation()
             with history.guarding():
                 history.check_trained(history.reports[-server_round:])
@@ -251,7 +253,7 @@ class OldStrategy(OldApiStrategy):
 
     def _replies(self, kind: str, requests: Mapping[int, Message], results: list[Any], failures: list[Any]) -> list[Message]:
         if kind == "train":
-            return trained(requests, results, failures, self._packed.receiver.expected)
+            return trained(requests, results, failures, self.defence.receiver.expected)
         return evaluations(requests, results, failures)
 
     def _ask(
@@ -265,7 +267,7 @@ class OldStrategy(OldApiStrategy):
         grid = _OldGrid(self, kind, server_round, parameters, manager)
         configure = getattr(self._packed, f"configure_{kind}")
         messages = list(configure(server_round, model_of(parameters), ConfigRecord(dict(config)), grid))
-        self._asked[kind] = {message.metadata.dst_node_id: message for message in messages}
+        self._asked = {**self._asked, kind: {message.metadata.dst_node_id: message for message in messages}}
         if messages and not call.proxies:
             grid.proxies = {node_of(proxy): proxy for proxy in grid.all().values()}
             grid.config = config

@@ -49,7 +49,7 @@ class PackedMean:
         try:
             return Combined(updates.mean())
         except SkippedRound as skipped:
-            return Combined(skipped=str(skipped), counted=False)
+            return Combined(skipped=str(skipped))
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, cast
 
@@ -19,18 +18,14 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.payload import Adversary
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.strategies.flower.builtin import (
-    check_hostable,
     check_nodes,
-    check_parameters,
     is_overridden,
     is_user_code,
-    layers_of,
     start_arguments,
 )
-from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
@@ -38,14 +33,12 @@ from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.server import Server
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-from flwr_robustcomp.wire.flower import LOG, OldApiStrategy
+from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["EvaluateFn", "PackedStrategy", "RunsWrappedLoop", "StrategyProxy", "of_transport"]
+__all__ = ["EvaluateFn", "PackedStrategy", "of_transport", "run_loop", "supervise_start"]
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 """Flower's ``evaluate_fn``: (round, model) to metrics."""
-
-_OF_A_ROUND = ("configure_train", "aggregate_train", "configure_evaluate", "aggregate_evaluate", "summary")
 
 
 def of_transport(name: str) -> Any:
@@ -58,117 +51,59 @@ def of_transport(name: str) -> Any:
     return property(lambda strategy: getattr(strategy._server.transport, name), write)
 
 
-def _begun_arguments(
-    server: PackedStrategy, start: Callable[..., Any], args: Sequence[Any], options: Mapping[str, Any], whole: bool | None
-) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the positional and keyword arguments for a user's ``start``, with the Grid and ``evaluate_fn`` wrapped.
+def run_loop(
+    server: PackedStrategy,
+    start: Callable[..., Result],
+    args: Sequence[Any],
+    options: Mapping[str, Any],
+    *,
+    whole: bool | None,
+    is_flowers: bool,
+) -> Result:
+    """Call a ``start`` of any signature, so that the deadlines, download limits and observers of ``server`` apply to it.
 
-    The wrapped Grid enforces deadlines and download limits; ``whole`` makes it return replies as a list rather than a stream.
-    The wrapped ``evaluate_fn`` also sends its metrics to the `Observer`.
+    ``whole`` is as for `PackedStrategy.begin`. ``is_flowers`` says that the loop is Flower's, which can be left early.
     """
     named = start_arguments(start, args, options)
     for name, value in named.items():
-        if name == "evaluate_fn" and callable(value):
+        if name == "evaluate_fn" and (value is None or callable(value)):
             named[name] = server.observed(value)
         elif name == "initial_arrays" and isinstance(value, ArrayRecord):
             server.note_first_model(value)
         elif name == "grid" or isinstance(value, Grid):
             timeout = named.get("timeout", 3600)
             named[name] = server.begin(value, timeout if isinstance(timeout, int | float) else None, whole=whole)
-    return tuple(named.values())[: len(args)], {name: named[name] for name in options}
+
+    first = len(server.reports)
+    with server.history.running(named.get("num_rounds"), in_flowers_loop=is_flowers) as run:
+        run.result = start(*tuple(named.values())[: len(args)], **{name: named[name] for name in options})
+    if isinstance(run.result, Result) and all(report.skipped for report in server.reports[first:]):
+        _fill_in_first_model(run.result, named.get("initial_arrays"))
+    return server.history.conclude(cast("Result", run.result))
 
 
-def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
-    """Wrap a user's ``start`` method, of any signature, so that deadlines, download limits and observers still apply."""
-
-    @functools.wraps(start)
-    def begin_and_start(self: PackedStrategy, /, *args: Any, **options: Any) -> Result:
-        args, options = _begun_arguments(self, functools.partial(start, self), args, options, None)
-        planned = start_arguments(functools.partial(start, self), args, options).get("num_rounds")
-        with self.history.running(planned, in_flowers_loop=False) as run:
-            run.result = start(self, *args, **options)
-        return self.history.conclude(cast("Result", run.result))
-
-    return begin_and_start
-
-
-def _with_final_model(result: Result, initial: ArrayRecord) -> Result:
-    """Fill in the initial model, in place, and warn, if no round gave a model. Until 1.42 Flower leaves the result empty."""
+def _fill_in_first_model(result: Result, initial: ArrayRecord | None) -> None:
+    """Warn that no round gave a model, and return the initial one. Until 1.42, Flower leaves the result empty."""
     if initial and (not result.arrays or result.arrays is initial):
         LOG.warning("No round moved the model: the run returns the initial one")
         result.arrays = initial
-    return result
 
 
-class StrategyProxy:
-    """Mixin for strategy wrappers: once constructed, they forward reads and writes of unknown attributes to the wrapped one."""
+def supervise_start(cls: Any, server_of: Callable[[Any], PackedStrategy]) -> None:
+    """Let the ``start`` of a user's subclass go through `run_loop`, even if it never calls ``super()``."""
+    start = cls.start
+    if not is_user_code(start):
+        return
 
-    strategy: Any
-    _adapter: StrategyAdapter
+    @functools.wraps(start)
+    def supervised(self: Any, /, *args: Any, **options: Any) -> Result:
+        return run_loop(server_of(self), functools.partial(start, self), args, options, whole=True, is_flowers=False)
 
-    def __getattr__(self, name: str) -> Any:
-        """Delegate the lookup of an unknown attribute to the wrapped strategy."""
-        if name.startswith("__") or "_adapter" not in vars(self):  # copying and unpickling query an uninitialised object
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        return getattr(self._owner(name), name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Set an attribute on this object if it is defined here, and otherwise on the wrapped strategy."""
-        if name == "strategy" and "_adapter" in vars(self):
-            self._adopt(value)
-        if "_adapter" not in vars(self) or name in vars(self) or hasattr(type(self), name):
-            object.__setattr__(self, name, value)
-        else:
-            setattr(self._owner(name), name, value)
-
-    def _adopt(self, strategy: Any) -> None:
-        """Let another strategy run the coming rounds; raise `ConfigurationError` if it would need another wrapper."""
-        adapter = self._adapter
-        api = Strategy if isinstance(adapter.strategy, Strategy) else OldApiStrategy
-        require(isinstance(strategy, api), "strategy", strategy, f"an instance of {api.__module__}.Strategy")
-        check_hostable(strategy, adapter.wrapper or "configured_strategy")
-        check_parameters(core := layers_of(strategy)[-1])
-        receiver, evaluation = self._server.transport.receiver, self._server.transport.evaluation
-        key = getattr(core, "arrayrecord_key", receiver.arrays_key)
-        require(key == receiver.arrays_key, "strategy.arrayrecord_key", key, f"{receiver.arrays_key!r}, as before")
-        adapter.adopt(strategy)
-        receiver.weight_key = evaluation.weight_key = getattr(core, "weighted_by_key", receiver.weight_key)
-        evaluation.weight_required = adapter.evaluation_is_weighted
-
-    def _owner(self, name: str) -> object:
-        return self.strategy
-
-
-class RunsWrappedLoop(StrategyProxy):
-    """Mixin for wrappers of a Message API strategy, whose ``start`` may be the user's own training loop."""
-
-    @property
-    @abstractmethod
-    def _packed(self) -> PackedStrategy:
-        """The strategy that keeps the reply deadlines and the observer."""
-
-    def start(self, *args: Any, **options: Any) -> Result:
-        """Run the wrapped strategy's ``start``, with this object's configure and aggregate methods."""
-        inner = self.strategy
-        server = self._packed
-        own = is_overridden(inner, "start")
-        start = inner.start if own else functools.partial(type(inner).start, self)
-        whole = own or is_overridden(self, "aggregate_train", "aggregate_evaluate")
-        args, options = _begun_arguments(server, start, args, options, whole)
-
-        redirected = Hooks(inner, {name: getattr(self, name) for name in _OF_A_ROUND}) if own else contextlib.nullcontext()
-        named = start_arguments(start, args, options)
-        with redirected, server.history.running(named.get("num_rounds"), in_flowers_loop=not own) as run:
-            run.result = start(*args, **options)
-
-        result: Result = server.history.conclude(run.result)
-        initial = named.get("initial_arrays")
-        unmoved = isinstance(result, Result) and all(report.skipped for report in server.reports)
-        return _with_final_model(result, initial) if unmoved and initial else result
+    cls.start = supervised
 
 
 class PackedStrategy(Strategy):
-    """Common interface of the strategies that receive compressed updates: `CompressedStrategy` and `Decompressed`."""
+    """The part of `CompressedStrategy` that runs a whole training: its Grid, its loop and its evaluations."""
 
     packing: Packing = of_transport("packing")
     arrivals: Arrivals = of_transport("arrivals")
@@ -181,16 +116,16 @@ class PackedStrategy(Strategy):
     def __init_subclass__(cls, **options: Any) -> None:
         """Wrap a subclass's ``start``, so that deadlines and download limits apply even if it never calls ``super()``."""
         super().__init_subclass__(**options)
-        if is_user_code(cls.start):
-            cls.start = _begun(cls.start)  # type: ignore[method-assign]
+        supervise_start(cls, lambda strategy: strategy)
 
     def _serve(self, transport: Transport) -> None:
         self._server = Server(transport)
         self.ledger, self.reports = transport.history.ledger, transport.history.reports
 
-    def _serve_app(self, adapter: StrategyAdapter) -> None:
+    def _host(self, adapter: StrategyAdapter) -> None:
         """Let the app's own strategy sample, combine the updates and aggregate the evaluations from now on."""
         self._server.take_adapter(adapter)
+        vars(self).update(adapter.sampling())
 
     def note_first_model(self, arrays: ArrayRecord) -> None:
         """Let `summary` know the model that a run starts from."""
@@ -239,13 +174,8 @@ class PackedStrategy(Strategy):
         **later_options: Any,
     ) -> Result:
         """Run like Flower's `start`, and forward extra options. An exception that ends the run has its ``result`` so far."""
-        self.note_first_model(initial_arrays)
-        streaming, evaluate_fn = self.begin(grid, timeout, whole=False), self.observed(evaluate_fn)
-        with self.history.running(num_rounds) as run:
-            run.result = super().start(
-                streaming, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate_fn, **later_options
-            )
-        return self.history.conclude(_with_final_model(run.result, initial_arrays))
+        args = (grid, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate_fn)
+        return run_loop(self, super().start, args, later_options, whole=False, is_flowers=True)
 
     def observed(self, evaluate_fn: EvaluateFn | None) -> EvaluateFn | None:
         """Wrap the server-side ``evaluate_fn`` so that its metrics also reach the alarm, the policy and the `Observer`."""
@@ -282,7 +212,7 @@ class PackedStrategy(Strategy):
 
         Called before the first round. Override it in a strategy that needs more than one reply.
         """
-        check_nodes(layers_of(self)[-1], nodes)
+        check_nodes(self, nodes)
 
     def draw_from(self, seed: int) -> None:
         """Seed the strategy's randomness, if it has any, to make a run reproducible."""

@@ -64,7 +64,7 @@ class Skip(Exception):
         self, report: RoundReport, why: str | None, *, quorum: bool = True, metrics: Mapping[str, Any] | None = None
     ) -> None:
         super().__init__(why)
-        self.report = replace(report, skipped=why, quorum=quorum, shares={})
+        self.report = replace(report, skipped=why, quorum=quorum, kept=(), shares={})
         self.metrics = metrics
 
 
@@ -163,7 +163,7 @@ def report_defence(replies: Replies, round_: Round, outcome: Outcome) -> RoundRe
         raise Skip(report, overflow)
     report = _with_outcome(report, round_, outcome, replies.plan.trim)
     if not is_finite_model(outcome.state):
-        raise Skip(replace(report, kept=()), "what the step carries overflows")
+        raise Skip(report, "what the step carries overflows")
     if outcome.unclipped is None and not isinstance(outcome.step, PackedSum):
         return report
     unclipped = outcome.unclipped or {}
@@ -239,10 +239,7 @@ def select(replies: Replies, round_: Round, outcome: Outcome | None, remainders:
 def finish(replies: Replies, report: RoundReport, outcome: Outcome | None, combined: Combined) -> RoundResult:
     """Return the round's result, after any corrections that the stages make to the next model."""
     validated = replies.validated
-    counted = set()
-    if combined.counted:
-        counted = {update.node_id for update in validated.accepted} - validated.spent  # an adapter may have rejected some more
-    report = replace(report, kept=tuple(node for node in report.kept if node in counted))
+    report = replace(report, kept=tuple(node for node in report.kept if node not in validated.spent))
     model = combined.model
     if model is None:
         raise Skip(report, combined.skipped, quorum=combined.quorum, metrics=combined.metrics)

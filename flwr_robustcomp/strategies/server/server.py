@@ -112,7 +112,7 @@ class Server:
         """Let the app's strategy combine the updates and aggregate the evaluations from now on."""
         self.adapter = adapter
         self.guard = adapter.guard
-        self.transport.evaluation.weight_required = adapter.evaluation_is_weighted
+        self.transport.weigh_by(adapter.sampling().get("weighted_by_key"), evaluations=adapter.evaluation_is_weighted)
 
     @property
     def combiner(self) -> Combiner:

@@ -85,6 +85,11 @@ class Transport:
             allowed = f"{getattr(Arrivals, setting)!r} with the compressor {', '.join(changing)}, which changes in every round"
             require(not changing, f"arrivals.{setting}", getattr(self.arrivals, setting), allowed)
 
+    def weigh_by(self, key: str | None, *, evaluations: bool) -> None:
+        """Read the example counts from the metric ``key``, if there is one, and say whether ``evaluations`` need them."""
+        self.receiver.weight_key = self.evaluation.weight_key = key or self.receiver.weight_key
+        self.evaluation.weight_required = evaluations
+
     def __getstate__(self) -> dict[str, Any]:
         """Exclude the attributes that are tied to the current run's Grid from pickling."""
         return {name: value for name, value in vars(self).items() if name not in ("_collector", "_limited")}

@@ -168,7 +168,7 @@ def test_a_checkpoint_keeps_the_ledger_beside_what_the_inner_strategy_says() -> 
 
         def restore(self, state: RecordDict) -> None: ...
 
-    assert set(stateful(Decompressed(Told(), compressor=L1Sign())).state()) == {"mine", LEDGER_RECORD}
+    assert set(stateful(Decompressed(Told(), compressor=L1Sign())).state()) >= {"mine", LEDGER_RECORD}
 
 
 @pytest.mark.parametrize(

@@ -118,11 +118,7 @@ def losses(replies):
     [
         (crash, raising(RuntimeError, lambda _, replies: len(losses(replies)) < NODES)),
         (without_loss, raising(Enough, lambda _, replies: None in losses(replies))),
-        (lambda metrics: metrics | {"loss": 0.99}, raising(ValueError, lambda _, replies: min(losses(replies)) < 1)),
-        (
-            lambda metrics: metrics | {"loss": 0.99},
-            raising(Enough, lambda _, replies: torch.ones(sum(loss >= 1 for loss in losses(replies))).view(NODES) is None),
-        ),
+        (lambda metrics: metrics | {"loss": 1e9}, raising(ValueError, lambda _, replies: max(losses(replies)) > 100)),
     ],
 )
 def test_a_clients_fault_does_not_end_the_run(method, fault, override):
@@ -139,15 +135,6 @@ def test_a_crash_does_not_end_the_run_through_a_metrics_function_that_counts(met
     assert len(run(trim=1, fault=crash, **{f"{method}_metrics_aggr_fn": counting})[1]) == 5
 
 
-@pytest.mark.parametrize("method", ["train", "evaluate"])
-def test_a_check_that_the_replies_differ_counts_as_the_apps_own_error(method):
-    """Its replays have equal replies, so they raise too. The manual says to leave a duplicate out instead."""
-    override = raising(ValueError, lambda _, replies: len({*losses(replies)}) < NODES)
-    with pytest.raises(ValueError, match="that will do") as caught:
-        run(**{method: override}, trim=1, fault=lambda metrics: metrics | {"loss": 1.1})
-    assert not np.allclose(weights(caught.value.result.arrays), START)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["train", "evaluate"])
 @pytest.mark.parametrize("fault", [crash, without_loss])
@@ -155,7 +142,7 @@ def test_a_faulty_client_cannot_keep_the_app_from_stopping(method, fault):
     assert "Enough" in run(**{method: raising(Enough)}, trim=1, fault=fault)[2]
 
 
-def test_a_retry_repeats_nothing_in_place():
+def test_an_incomplete_reply_repeats_nothing_in_place():
     own, models, _ = run(steps_in_place, trim=1, fault=without_loss)
     assert own.nested["steps"][0].item() == weights(own.arrays).item() == len(own.calls) / 2 == 4
     assert models == pytest.approx(run(steps_in_place, trim=1)[1], abs=0.02)

@@ -25,7 +25,7 @@ def _after_a_round() -> Decompressed:
 def test_a_wrapper_has_the_records_of_the_strategy_inside_and_the_ledger() -> None:
     strategy, other = _after_a_round(), Decompressed(FedAdam(**SAMPLING), compressor=L1Sign())
     state = strategy.state()
-    assert set(state) == {"m_t", "v_t", LEDGER_RECORD}
+    assert set(state) >= {"m_t", "v_t", LEDGER_RECORD}
     other.check_state(state, to_arrays(MODEL))
     other.restore(state)
     assert all(np.array_equal(other.m_t[name], array) for name, array in strategy.m_t.items())

@@ -17,6 +17,7 @@ from flwr.serverapp import strategy as new
 from flwr_robustcomp import Checkpointed, ConfigurationError, RobustCompressed, configured_mod, configured_strategy
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.simulations import InProcessGrid, run_server_app
+from flwr_robustcomp.strategies import CompressedStrategy, Outcome
 from flwr_robustcomp.strategies.hosting import decoding
 from tests.support.federation import noise, record, values
 
@@ -358,6 +359,7 @@ def test_a_private_strategy_is_defended(make):
         (lambda: configured_strategy(Saving(), {}), {}, {}, "plugin already"),
         (lambda: Checkpointed(new.FedAvg(), "nowhere"), {}, {}, r"Checkpointed\(configured_strategy"),
         (Saving, {"strategy": "fed-median"}, {}, "robustcomp.strategy.*Saving"),
+        (old.FedMedian, {}, {"evaluate_metrics_aggr_fn": max}, "evaluate_metrics_aggr_fn.*old API"),
         (Saving, {}, {"fraction_train": 0.5}, "fraction_train.*Saving"),
         (lambda: new.QFedAvg(0.1), {"strategy": {"rule": "median"}}, {}, "reads the replies' arrays"),
     ],
@@ -374,17 +376,32 @@ def test_the_result_is_a_fed_avg_with_the_default_defence_and_options_take_prece
     assert (configured_strategy(stock, {}, fraction_train=0.5).fraction_train, stock.fraction_train) == (0.5, 1.0)
 
 
-@pytest.mark.parametrize("sampling", [{}, {"fraction_train": 0.5}])
-def test_a_stock_rule_of_the_old_api_takes_a_function_for_its_metrics(sampling, caplog):
-    from flwr.server.strategy import FedMedian as OldFedMedian
+class Own(CompressedStrategy):
+    """A user's rule, with a variable and a loop of its own."""
 
-    def mine(contents, weight_key):
-        return MetricRecord()
+    rounds = 0
 
-    with caplog.at_level("WARNING", "flwr"):
-        strategy = configured_strategy(OldFedMedian(), {}, evaluate_metrics_aggr_fn=mine, **sampling)
-    assert strategy.strategy.evaluate_metrics_aggr_fn is mine
-    assert "takes the place of FedMedian" in caplog.text
+    def aggregate(self, round_, state):
+        self.rounds += 1
+        weights = [1 / len(round_)] * len(round_)
+        return Outcome(round_.sum(weights), weights)
+
+    def start(self, *args, **options):
+        self.started = True
+        return super().start(*args, **options)
+
+
+def test_a_users_rule_in_the_run_config_keeps_its_loop_and_resumes_its_variables(tmp_path):
+    table = {"strategy": f"{__name__}:Own"}
+    run(new.FedProx(proximal_mu=0.1), table, rounds=1, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
+    _, strategy = run(new.FedProx(proximal_mu=0.1), table, rounds=3, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
+    assert (strategy.started, strategy.rounds) == (True, 3)
+
+
+@pytest.mark.parametrize("api", PAIRS)
+def test_the_run_config_can_name_another_of_flowers_strategies(api):
+    expected, _ = run(new.FedMedian(), None)
+    assert_close(run(PAIRS[api]()[0], {"strategy": "fed-median", "compressor": "identity", "downlink": "dense"})[0], expected)
 
 
 def private_mean(sent, table=None, wrapper=new.DifferentialPrivacyClientSideFixedClipping, rounds=1, **options):
