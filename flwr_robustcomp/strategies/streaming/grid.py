@@ -241,8 +241,8 @@ class GridStream(Stream):
 
     The wait for stragglers ends at `Arrivals.straggler_factor` times the time that a majority took. Any majority includes an
     honest node. So a Byzantine minority can neither prolong the round further, nor cut off a node that is within that factor of
-    the fastest honest one. `SlowNodes` moves unused time to rounds that wait for slower nodes, unless the user's `Arrivals` deal
-    with late replies. Only a round on a SuperLink that would otherwise be lost waits `RESTART_TIME` longer.
+    the fastest honest one. `SlowNodes` moves unused time to rounds that wait for slower nodes, unless the user's `Arrivals`
+    deal with late replies. Only a round on a SuperLink that would otherwise be lost waits `RESTART_TIME` longer.
 
     Attributes
     ----------
@@ -271,6 +271,7 @@ class GridStream(Stream):
         self._patience_ends = math.inf  # until most nodes have replied
         self._slow_nodes = SlowNodes()  # the run's, from the first push on
         self._slow: set[int] = set()  # the nodes for which the round may exceed its straggler limit
+        self._resting: set[int] = set()  # the slow nodes that sit the round out
         self._seconds: dict[int, float] = {}  # how long each node took for its last reply
         self._waiting: dict[str, Metadata] = {}
         self._sent_at: dict[str, float] = {}
@@ -312,10 +313,11 @@ class GridStream(Stream):
         """Make the slow nodes that sit out the reserve, which is asked only if the round lacks a majority."""
         self._slow_nodes = self._overdue.slow_nodes[kind_of(messages[0].metadata)]
         nodes = {message.metadata.dst_node_id for message in messages}
-        if reserve := set(filter(self._slow_nodes.sits_out, self._slow_nodes.among(nodes, self._timeout))):
+        self._resting = set(filter(self._slow_nodes.sits_out, self._slow_nodes.among(nodes, self._timeout)))
+        if self._resting:
             needed = 0 if self._outages is None else self._outages.needed
             fewest = max(len(nodes) // 2 + 1, needed)
-            self.pace = replace(self.pace, fewest=fewest, reserve=reserve, stalled_after=self._slow_nodes.limit)
+            self.pace = replace(self.pace, fewest=fewest, reserve=self._resting, stalled_after=self._slow_nodes.limit)
 
     def _is_free(self, message: Message) -> bool:
         return not self._overdue.busy(message.metadata.dst_node_id, self._retry_after)
@@ -424,9 +426,9 @@ class GridStream(Stream):
             self._link.advised = True
             LOG.info("\t> the round took %.0f s, and half of the nodes %.0f s: %s", took, self.pace_took, _ASYNCHRONOUS)
         unsent = [message.metadata for message in self.held if self._limit_of(message.metadata) == math.inf]
-        if resting := [request for request in unsent if request.dst_node_id in self.pace.reserve]:
+        if resting := [request for request in unsent if request.dst_node_id in self._resting]:
             LOG.info("\t> sent nothing, too slow for every round to wait: %s", self._listed(resting))
-        if busy := [request for request in unsent if request.dst_node_id not in self.pace.reserve]:
+        if busy := [request for request in unsent if request.dst_node_id not in self._resting]:
             LOG.info("\t> sent nothing, still busy with an earlier round: %s", self._listed(busy))
         if slow := list(filter(self._is_lost, self._waiting.values())):
             LOG.info("\t> not waited for, late three times in a row: %s", self._listed(slow))

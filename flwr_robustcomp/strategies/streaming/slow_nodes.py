@@ -13,8 +13,8 @@ class SlowNodes:
     """Decides which rounds wait for the nodes that are slower than the straggler limit, for one type of message.
 
     What a round leaves of its limit is saved. A node that has shown that it replies, though late, is awaited for as long as the
-    savings last, and sits out while they are too small. So its updates are fresh, and pass the defence like any other. All rounds
-    together take no longer than their limits allow, whatever a Byzantine minority does.
+    savings last, and sits out while they are too small. So its updates are fresh, and pass the defence like any other. All
+    rounds together take no longer than their limits allow, whatever a Byzantine minority does.
 
     A node that takes k times as long as most is in (f - 1) / (k - 1) of the rounds, for a straggler factor f < k.
 
