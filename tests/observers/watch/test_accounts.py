@@ -8,7 +8,6 @@ import pytest
 
 from flwr_robustcomp.observers.watch.accounts import WINDOW, accounts_of
 from flwr_robustcomp.simulations import run_scenario
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 from tests.simulations.kit import digits
 
 NODES = 20
@@ -58,7 +57,7 @@ def test_the_default_defence_tells_the_long_from_the_unlike() -> None:
     scenario = digits(
         nodes=10, byzantine=2, rounds=6, attack={"name": "scaling", "factor": -10.0}, strategy={"name": "robust-compressed"}
     )
-    liars = byzantine_partitions(scenario)
+    liars = scenario.byzantine_partitions
     accounts = accounts_of(run_scenario(scenario), partitions=scenario.nodes)
     assert {int(one.name) for one in accounts if one.verdict == "suspicious"} == liars
     assert all("times the threshold" in one.reason for one in accounts if int(one.name) in liars)
