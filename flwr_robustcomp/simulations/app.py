@@ -36,7 +36,6 @@ from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.attacker_data import attacker_data
 from flwr_robustcomp.simulations.scenario.setup import (
-    byzantine_partitions,
     check_components,
     knowledge_of,
     make_strategy,
@@ -200,7 +199,7 @@ def serve(
     if probe is not None and probe.is_repeat:
         strategy.history.on_round = None
     partition_of: dict[int, int] = getattr(grid, "partition_of", {})
-    byzantine = byzantine_partitions(setup.scenario)
+    byzantine = setup.scenario.byzantine_partitions
     if setup.collusion is not None:
         scenario, knowledge = setup.scenario, knowledge_of(strategy, setup.scenario.asked)
         if setup.collusion.needs_oracle:

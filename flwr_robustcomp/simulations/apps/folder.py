@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import fnmatch
 import gc
 import hashlib
 import importlib
@@ -27,12 +26,11 @@ from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.simulations.apps.copies import close_logs, copy_writable, make_folder, remove_copy, restore, try_link
 from flwr_robustcomp.simulations.scenario import RunConfig, load_toml
-from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, FlowerApp
+from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, FlowerApp, app_entries
 
 __all__ = [
     "Manifest",
     "Workspace",
-    "app_entries",
     "archive",
     "digest",
     "read_manifest",
@@ -42,9 +40,6 @@ __all__ = [
 ]
 
 _COLLECT_SECONDS = 3.0
-_TOOLING = (".git", ".flwr", ".idea", ".vscode", ".*_cache", ".*.swp", ".DS_Store", "__pycache__", "node_modules")
-_MARKERS = ("pyvenv.cfg", "conda-meta", "runs.jsonl", "rounds.jsonl")
-"""File names that mark a subfolder as a virtual environment or as this package's output; such folders are ignored."""
 
 _DATA = re.compile(r"\.?(data|datasets?|.*cache)", re.IGNORECASE)
 """Matches an app's top-level data and cache folders. They survive between runs, so data is copied or downloaded once."""
@@ -74,18 +69,6 @@ def read_manifest(folder: Path, overrides: RunConfig) -> Manifest:
             hint = did_you_mean(key, config) or f", allowed: {', '.join(config) or 'none'}"
             raise ConfigurationError(f"run-config must set keys of the app's pyproject.toml, got {key!r}{hint}")
     return Manifest(str(entries.get("project.name", folder.name)), server, client, config | overrides)
-
-
-def app_entries(folder: Path) -> Iterator[Path]:
-    """Yield the app's files and folders, parents first. Links to folders are not followed."""
-    for path in sorted(folder.iterdir()):
-        if any(fnmatch.fnmatch(path.name, pattern) for pattern in _TOOLING):
-            continue
-        if path.is_file():
-            yield path
-        elif path.is_dir() and not any((path / marker).exists() for marker in _MARKERS):
-            yield path
-            yield from () if path.is_symlink() else app_entries(path)
 
 
 def digest(folder: Path, ignore: Path | None = None) -> str:

@@ -26,14 +26,16 @@ from flwr.serverapp.strategy import Result, Strategy
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp._internal.signatures import signature_of
+from flwr_robustcomp.clients.mods.configured import TABLE, ClientSettings
 from flwr_robustcomp.clients.node import is_training
-from flwr_robustcomp.component import beside
+from flwr_robustcomp.component import Component, beside, flatten
 from flwr_robustcomp.configured import check_stock, configured_strategy
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.round_record import simulated_record
 from flwr_robustcomp.observers.records.sites import Evaluation, site_fields
 from flwr_robustcomp.randomness import seed_globals
+from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.simulations.apps.attacker_data import AppData
 from flwr_robustcomp.simulations.apps.confinement import Confinement
 from flwr_robustcomp.simulations.apps.folder import read_manifest, workspace
@@ -49,13 +51,13 @@ from flwr_robustcomp.simulations.attacks.server_copy import Aggregator
 from flwr_robustcomp.simulations.engines.grid import run_server_app
 from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
 from flwr_robustcomp.simulations.records.first_round import Probe
-from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.simulations.scenario import RunConfig, Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.setup import (
-    app_settings,
     client_mods,
     knowledge_of,
     make_collusion,
+    server_settings,
 )
 from flwr_robustcomp.strategies import OldStrategy, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import layers_of, start_arguments
@@ -200,7 +202,9 @@ class Session:
 
     def _serve(self) -> None:
         scenario, manifest = self.scenario, read_manifest(self.workspace.folder, self._given.run_config)
-        config = manifest.run_config | beside(manifest.run_config, app_settings(scenario))
+        config = dict(manifest.run_config)
+        if scenario.strategy.name != UNCHANGED:
+            config = _with_settings(config, server_settings(scenario))
         for key in ("robustcomp.policy.keep_best", "robustcomp.policy.keep-best"):
             require(not config.get(key), key, config.get(key), "empty in a trial, which compares the last models")
         if type(app_seed := config.get("seed")) is int:
@@ -411,6 +415,19 @@ class Session:
             self.server.aggregate_train = lambda number, replies: aggregate_train(number, collude(number, replies))
         strategy.evaluate, server.evaluate_round, strategy.aggregate_fit = evaluate, evaluate_round, aggregate_fit
         return _FIT(server, num_rounds, timeout)
+
+
+def _with_settings(config: RunConfig, settings: Settings) -> RunConfig:
+    """Return an app's run config with those of the settings that are not the default."""
+    defaults = dict(ClientSettings())
+    defaults["downlink"] = ClientSettings(compressor=settings.compressor).downlink
+    table = {name: value for name, value in settings if value != defaults[name]}
+    for name, value in table.items():
+        if isinstance(value, Component):
+            table[name] = value.model_dump() if value.params else value.name
+    if "compressor" in table:
+        config = {key: value for key, value in config.items() if key != f"{TABLE}.bits"}
+    return config | beside(config, flatten({TABLE: table}))
 
 
 def _rounds_of(start: Callable[..., Any], named: Mapping[str, Any]) -> int:

@@ -20,7 +20,6 @@ from flwr_robustcomp.simulations.paper.step_size import largest_descending_step
 from flwr_robustcomp.simulations.records.provenance import versions
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 
 __all__ = ["PANELS", "NetworkCurve", "NetworkPanel", "reproduce_figure4"]
 
@@ -155,7 +154,7 @@ def reproduce_figure4(
                 "step_size": gammas[curve.error_feedback],
                 "runs": [[record["loss"] for record in run] for run in runs_of],
                 "accuracy": [[record["accuracy"] for record in run] for run in runs_of],
-                "byzantine_nodes": [sorted(byzantine_partitions(cells[curve, s])) for s in seeds],
+                "byzantine_nodes": [sorted(cells[curve, s].byzantine_partitions) for s in seeds],
                 "trimmed": [[record.get("trimmed", []) for record in run[1:]] for run in runs_of],
             }
             for curve, runs_of in records.items()
@@ -228,7 +227,7 @@ def _verdict(
     )
     seeds = [s for c, s in cells if c == robust]
     pairs = zip(seeds, records[robust], strict=True)
-    late = max(_all_caught_since(byzantine_partitions(cells[robust, s]), run) for s, run in pairs)
+    late = max(_all_caught_since(cells[robust, s].byzantine_partitions, run) for s, run in pairs)
     caught = (
         f"from round {late:.0f} on all {robust.byzantine} are among the trimmed"
         if math.isfinite(late)

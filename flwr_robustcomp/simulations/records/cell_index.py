@@ -16,7 +16,7 @@ from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.schema import FORMAT
 from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.simulations.scenario.setup import make_packing, make_problem
+from flwr_robustcomp.simulations.scenario.setup import make_problem
 from flwr_robustcomp.strategies.core.guarantee import delta_of_spans
 
 __all__ = ["CELLS_FILE", "cell_lines", "check_folder", "described", "in_words", "read_cells"]
@@ -44,7 +44,7 @@ def cell_lines(scenarios: Iterable[Scenario], resumed: Mapping[str, Scenario] | 
             models[name] = problem.initial()
             dimension = sum(tensor.numel() for tensor in models[name].values() if tensor.is_floating_point())
             facts[name] = {"metric": problem.metric, "better": problem.better, "dimension": dimension}
-        packing = make_packing(scenario)
+        packing = scenario.settings.make_packing()
         yield {
             **line,
             "problem": facts[name],

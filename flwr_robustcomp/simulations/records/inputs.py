@@ -12,13 +12,13 @@ from flwr_robustcomp._internal.files import files_below
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.component import Component, flatten
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.simulations.apps.folder import app_entries
 from flwr_robustcomp.simulations.records import digests
 from flwr_robustcomp.simulations.records.digests import Stamp, stamp_of
 from flwr_robustcomp.simulations.records.modules import Module, imported_packages, is_local, loaded_digest, modules_of
 from flwr_robustcomp.simulations.records.packages import package_digests
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
 from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.simulations.scenario.flower_app import app_entries
 
 __all__ = ["Inputs", "RunFiles", "checked_files", "forget_problems"]
 
@@ -73,7 +73,7 @@ class RunFiles:
         if any(text == "byzfl" for _, text, _ in _texts(self._scenario)):
             imported.add("byzfl")
         sources = [module.file for module in self._modules.values()]
-        if self._scenario.app:
+        if self._scenario.app and os.path.isdir(self._scenario.app.path):
             sources += app_entries(Path(self._scenario.app.path))
         for file in sources:
             if file.suffix == ".py" and file.is_file():

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import fnmatch
 import functools
 import hashlib
 import json
 import os
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from pathlib import Path
 from typing import Any, Literal, Self
 
 from pydantic import (
@@ -24,7 +26,7 @@ from pydantic import (
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["DESCRIBING", "HIDDEN", "PEER", "UNCHANGED", "VALUES_AGAIN", "FlowerApp"]
+__all__ = ["DESCRIBING", "HIDDEN", "PEER", "UNCHANGED", "VALUES_AGAIN", "FlowerApp", "app_entries"]
 
 UNCHANGED = "app"
 """The strategy name that runs an app unchanged: with its own strategy, and without the plugin."""
@@ -39,6 +41,10 @@ HIDDEN = "<hidden>"
 """Stands for a value of an app's configs in records and reports."""
 
 VALUES_AGAIN = f"records hold no values of an app's configs: give them again in the place of {HIDDEN}"
+
+_TOOLING = (".git", ".flwr", ".idea", ".vscode", ".*_cache", ".*.swp", ".DS_Store", "__pycache__", "node_modules")
+_MARKERS = ("pyvenv.cfg", "conda-meta", "runs.jsonl", "rounds.jsonl")
+"""File names that mark a subfolder as a virtual environment or as this package's output; such folders are ignored."""
 
 _ITERATIONS = 600_000
 """The rounds of PBKDF2 that each guess at the hidden values costs."""
@@ -168,3 +174,15 @@ class FlowerApp(BaseModel):
             key: re.sub(r"\{partition[-_]id\}", str(partition), value) if isinstance(value, str) else value
             for key, value in config.items()
         }
+
+
+def app_entries(folder: Path) -> Iterator[Path]:
+    """Yield the app's files and folders, parents first. Links to folders are not followed."""
+    for path in sorted(folder.iterdir()):
+        if any(fnmatch.fnmatch(path.name, pattern) for pattern in _TOOLING):
+            continue
+        if path.is_file():
+            yield path
+        elif path.is_dir() and not any((path / marker).exists() for marker in _MARKERS):
+            yield path
+            yield from () if path.is_symlink() else app_entries(path)

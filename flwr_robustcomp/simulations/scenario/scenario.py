@@ -24,24 +24,38 @@ from pydantic import (
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp._internal.user_files import decode_text, parse_toml, user_path
-from flwr_robustcomp.clients.mods.configured import TABLE
+from flwr_robustcomp.clients.mods.configured import TABLE, ClientSettings
 from flwr_robustcomp.component import Component, flatten, one_line, unaliased, unflatten
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.simulations.scenario.app_table import default_transport, with_app_table
 from flwr_robustcomp.simulations.scenario.attack_names import ATTACK_ALIASES
-from flwr_robustcomp.simulations.scenario.baselines import expects_attackers, is_default
+from flwr_robustcomp.simulations.scenario.baselines import as_in_an_app, expects_attackers, is_default
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.strategies.names import spelled_out
 from flwr_robustcomp.strategies.registry import with_own_compressor
 
-__all__ = ["RunConfig", "Scenario", "check_keys", "load_toml", "names_the_default"]
+__all__ = [
+    "SHORTHAND",
+    "RunConfig",
+    "Scenario",
+    "check_keys",
+    "default_transport",
+    "load_toml",
+    "names_the_default",
+    "without_table",
+]
 
 RunConfig = dict[str, str | int | float | bool]
 """Flower's run config: flat, with dots for nesting."""
+
+SHORTHAND = ("compressor", "error_feedback", "granularity", "downlink", "strategy", "step", "policy", "arrivals")
+"""The fields of a scenario that stand for the `Settings` of the same names. Records and a scenario's hash have this form."""
+
+_UNSET = {"error_feedback": "auto", "step": Component(name="plain")}
+"""The shorthand for a setting that is None, which TOML cannot write."""
 
 _TIMING = ("asynchronous", "node_seconds", "node_mbit")
 
@@ -173,7 +187,7 @@ class Scenario(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _with_implied_fields(cls, fields: Any) -> Any:
-        fields = with_own_compressor(with_app_table(fields))
+        fields = with_own_compressor(without_table(fields))
         if isinstance(fields, Mapping) and "compressor" not in fields and names_the_default(fields.get("strategy")):
             return default_transport() | dict(fields)
         return fields
@@ -234,6 +248,15 @@ class Scenario(BaseModel):
         valid = isinstance(value, list | tuple) and all(type(entry) is int and 0 <= entry < self.nodes for entry in value)
         require(valid and len(set(value)) == len(value), field, value, f"a list of distinct ids in [0, {self.nodes - 1}]")
         return list(value)
+
+    @property
+    def settings(self) -> ClientSettings:
+        """The settings from which the run's compressor, downlink and strategy are built, as in an app."""
+        values = {name: getattr(self, name) for name in SHORTHAND}
+        values |= {name: None for name, unset in _UNSET.items() if values[name] == unset}
+        if self.asynchronous:
+            values["arrivals"] = {"asynchronous": True, **self.arrivals}
+        return ClientSettings.model_construct(**values)
 
     @property
     def byzantine_partitions(self) -> frozenset[int]:
@@ -321,6 +344,38 @@ class Scenario(BaseModel):
     def varied(self, **changes: Any) -> Self:
         """Return a validated copy with some fields replaced."""
         return self.parse({**self.model_dump(), **changes})
+
+
+def without_table(fields: Any) -> Any:
+    """Write the table ``robustcomp`` among a scenario's raw fields in shorthand. Nothing is imported or built."""
+    if not isinstance(fields, Mapping) or TABLE not in fields:
+        return fields
+    others = dict(fields)
+    settings = ClientSettings.from_run_config(flatten({TABLE: others.pop(TABLE)}))
+    for name in SHORTHAND:
+        require(name not in others, name, others.get(name), f"written as {TABLE}.{name} beside the table {TABLE}")
+    for name in ("reply", "key", "partial", "uncompressed"):
+        value = getattr(settings, name)
+        is_default = value == ClientSettings.model_fields[name].default
+        require(is_default, f"{TABLE}.{name}", value, "left out of a scenario, because it describes an app's own replies")
+    return others | _shorthand(settings)
+
+
+def default_transport() -> dict[str, Any]:
+    """Return the fields of a scenario that compress as an app does by default."""
+    fields = _shorthand(ClientSettings())
+    return {name: fields[name] for name in ("compressor", "downlink", "error_feedback")}
+
+
+def _shorthand(settings: ClientSettings) -> dict[str, Any]:
+    """Return settings with an app's defaults written out, since those of the shorthand are the paper's."""
+    fields = settings.model_dump(include=set(SHORTHAND))
+    fields["compressor"] = settings.chosen_compressor.model_dump()
+    fields["error_feedback"] = settings.chosen_feedback
+    fields["strategy"] = as_in_an_app(settings.strategy).model_dump()
+    if settings.downlink.name == "auto" and settings.whole_bits is not None:
+        fields["downlink"].setdefault("bits", settings.whole_bits)
+    return fields | {name: unset for name, unset in _UNSET.items() if fields[name] is None}
 
 
 def names_the_default(strategy: Any) -> bool:

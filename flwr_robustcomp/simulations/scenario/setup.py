@@ -42,8 +42,7 @@ from flwr_robustcomp.clients import (
 )
 from flwr_robustcomp.clients.attacks.labels import Backdoor
 from flwr_robustcomp.clients.update import Reply
-from flwr_robustcomp.component import Component, build, flatten, resolve
-from flwr_robustcomp.compressors.packing import Packing, build_compressor
+from flwr_robustcomp.component import Component, build, resolve
 from flwr_robustcomp.compressors.packing.exact import can_fold_model
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, require
@@ -59,17 +58,14 @@ from flwr_robustcomp.simulations.problems.base import RootedProblem, StampedProb
 from flwr_robustcomp.simulations.scenario.attackers_expected import expected_by, in_own_words, is_told
 from flwr_robustcomp.simulations.scenario.baselines import as_in_an_app, expects_attackers, runs_alone
 from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
-from flwr_robustcomp.simulations.scenario.scenario import RunConfig, Scenario
+from flwr_robustcomp.simulations.scenario.scenario import SHORTHAND, RunConfig, Scenario
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import NEED_CLIENTS
-from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, build_strategy, find_strategy, reported_norm
-from flwr_robustcomp.wire.downlink import DOWNLINKS
+from flwr_robustcomp.strategies.registry import STRATEGIES, find_strategy, reported_norm
 
 __all__ = [
     "SCENARIO_STRATEGIES",
     "Setup",
-    "app_settings",
-    "byzantine_partitions",
     "check_all",
     "check_components",
     "client_mods",
@@ -77,13 +73,13 @@ __all__ = [
     "inner_mods",
     "knowledge_of",
     "make_collusion",
-    "make_packing",
     "make_problem",
     "make_strategy",
     "metric_of",
     "outside_theory",
     "privacy_mods",
     "scenario_root",
+    "server_settings",
     "setup_of",
     "too_small_a_trim",
     "too_small_to_fold",
@@ -147,13 +143,11 @@ SCENARIO_STRATEGIES = tuple(name for name in STRATEGIES if name not in NEED_CLIE
 
 _MAX_NODES = 1_000_000
 _APP_ALONE = "app must be named in a suite, for robustcomp compare, or be given to robustcomp trial"
+_TABLE_PREFIX = re.compile(rf"^{TABLE}\.(?={'|'.join(SHORTHAND)})")
+"""Matches what an error about a setting has before the name of the scenario's field."""
+
 _SCHEDULE = ("start", "stop", "fraction")
 _OF_EVERY_ATTACK = (*_SCHEDULE, "partitions", "claimed_examples")
-
-
-def make_packing(scenario: Scenario) -> Packing:
-    """Build the compression settings that clients and server share: the compressor, for the whole model or per array."""
-    return Packing(build_compressor("compressor", scenario.compressor), scenario.granularity)
 
 
 def make_problem(scenario: Scenario) -> Problem:
@@ -172,46 +166,6 @@ def forget_problems() -> None:
 def metric_of(scenario: Scenario) -> str:
     """Return the name of the main metric in a scenario's round records."""
     return scenario.app.label if scenario.app else make_problem(scenario).metric
-
-
-def app_settings(scenario: Scenario) -> RunConfig:
-    """Return the run config entries that make a user's Flower app use the scenario's compressor and strategy.
-
-    The setting ``roster = true`` (tell the server each node's data size) is left out, because it needs the node ids. So is
-    ``root_partition``, which stands for a function.
-    """
-    if scenario.strategy.name == UNCHANGED:
-        return {}
-    strategy = _with_trim(scenario).model_dump()
-    strategy.pop("root_partition", None)
-    if isinstance(strategy.get("roster"), bool) and strategy.pop("roster"):
-        _check_filtering(scenario, "strategy.roster", "left out", "which takes no roster", True)
-        scenario.partition_ids("strategy.trusted", strategy.pop("trusted", []))
-    table: dict[str, Any] = {"policy": scenario.policy, "arrivals": scenario.arrivals}
-    downlink = "auto" if scenario.compressor.name == "arraywise" else "dense"
-    defaults = {
-        "compressor": "arraywise",
-        "downlink": downlink,
-        "step": "plain",
-        "error_feedback": "auto",
-        "granularity": "model",
-    }
-    for field, default in defaults.items():
-        if isinstance(value := getattr(scenario, field), Component):
-            value = value.model_dump() if value.params else value.name
-        if value != default:
-            table[field] = value
-    bits = scenario.compressor.params.get("bits", 2)
-    if table.get("compressor") == {"name": "arraywise", "bits": bits}:
-        in_both_directions = table.get("downlink") == {"name": "auto", "bits": bits}
-        if in_both_directions:
-            del table["downlink"]
-        if in_both_directions or bits == "auto":
-            del table["compressor"]
-            table["bits"] = bits
-    if strategy["name"] == "robust-compressed":
-        del strategy["name"]
-    return flatten({TABLE: {**table, "strategy": strategy}})
 
 
 def knowledge_of(strategy: CompressedStrategy | Decompressed, nodes: int) -> dict[str, Any]:
@@ -243,34 +197,43 @@ def _problem(problem: str, nodes: int, seed: int) -> Problem:
     return made
 
 
+def server_settings(scenario: Scenario) -> Settings:
+    """Return a scenario's settings with its ``trim`` as a number, and without the strategy's keys that only a simulation has.
+
+    These stand for its arguments: ``roster = true`` and ``trusted`` for a roster, and ``root_partition`` for a root.
+    """
+    strategy = _with_trim(scenario).model_dump()
+    if scenario.app:
+        strategy.pop("root_partition", None)
+    if isinstance(strategy.get("roster"), bool) and strategy.pop("roster"):
+        _check_filtering(scenario, "strategy.roster", "left out", "which takes no roster", True)
+        scenario.partition_ids("strategy.trusted", strategy.pop("trusted", []))
+    is_stray = "trusted" in strategy and scenario.strategy.name in STRATEGIES
+    require(not is_stray, "strategy.trusted", strategy.get("trusted"), "given with strategy.roster = true only")
+    if not scenario.app and runs_alone(scenario.strategy):
+        strategy["length_screen"] = 0
+    values: dict[str, Any] = {**dict(scenario.settings), "strategy": Component(**strategy)}
+    return Settings.model_construct(**values)
+
+
 def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
     """Build the scenario's server strategy, with its compressor, sampling and seed."""
     if scenario.strategy.name in NEED_CLIENTS:
         allowed = f"one of {', '.join(SCENARIO_STRATEGIES)}: the clients of a scenario have no part of it"
         raise ConfigurationError(f"strategy must be {allowed}, got {scenario.strategy.name!r}")
-    rooted: dict[str, Any] = {"root": _root(scenario)} if scenario.root_samples else {}
-    component, roster = _with_roster(scenario, _with_trim(scenario))
-    if runs_alone(component):
-        component = Component(name=component.name, **component.params | {"length_screen": 0})
-    arrivals = {"asynchronous": scenario.asynchronous} | scenario.arrivals
-    rounds = Settings.model_construct(policy=scenario.policy, arrivals=arrivals)
-    strategy = build_strategy(
-        "strategy",
-        component,
-        **roster,
-        **rooted,
-        **_step(scenario),
-        packing=make_packing(scenario),
-        downlink=build("downlink", DOWNLINKS, scenario.downlink),
-        policy=rounds.make_policy(),
-        arrivals=rounds.make_arrivals(),
+    options: dict[str, Any] = {"root": _root(scenario)} if scenario.root_samples else {}
+    settings = server_settings(scenario)
+    if scenario.strategy.params.get("roster") is True:
+        options["roster"] = _true_roster(scenario)
+    strategy = settings.make_strategy(
+        **options,
         fraction_train=scenario.asked / scenario.nodes,  # Flower rounds down, then applies min_train_nodes
         fraction_evaluate=0.0,
         min_train_nodes=scenario.asked,
         min_available_nodes=scenario.nodes,
     )
     if isinstance(strategy, RobustCompressed) and strategy._defence.root_stage:
-        strategy.root = dataclasses.replace(rooted["root"], loss=None)  # only filters use it
+        strategy.root = dataclasses.replace(options["root"], loss=None)  # only filters use it
     if scenario.sampled:
         strategy.history.sampling.seed = scenario.seed
     if "seed" not in scenario.strategy.params:
@@ -278,35 +241,15 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
     return strategy
 
 
-def _with_roster(scenario: Scenario, strategy: Component) -> tuple[Component, dict[str, Any]]:
-    """Turn the strategy's settings ``roster`` and ``trusted`` into keyword arguments; return (other settings, arguments).
-
-    The arguments are {} unless ``roster`` is true. Then they hold a table of each node's true data size, name and trust flag.
-    """
-    params = strategy.params
-    if params.get("roster") is False:
-        del params["roster"]
-    if params.get("roster") is not True:
-        stray = "trusted" in params and strategy.name in STRATEGIES
-        require(not stray, "strategy.trusted", params.get("trusted"), "given with strategy.roster = true only")
-        return Component(name=strategy.name, **params), {}
-    _check_filtering(scenario, "strategy.roster", "left out", "which takes no roster", params.pop("roster"))
-    trusted = scenario.partition_ids("strategy.trusted", params.pop("trusted", []))
-    problem = make_problem(scenario)
+def _true_roster(scenario: Scenario) -> dict[str, dict[str, Any]]:
+    """Return a roster with each node's true number of examples, its site's name, and whether the scenario trusts it."""
+    problem, trusted = make_problem(scenario), scenario.strategy.params.get("trusted", [])
     entries: list[dict[str, Any]] = [
         {"examples": problem.num_examples(i), "trusted": i in trusted} for i in range(scenario.nodes)
     ]
     for entry, name in zip(entries, getattr(problem, "site_names", ()), strict=False):
         entry["name"] = name
-    return Component(name=strategy.name, **params), {"roster": {f"partition-{i}": entry for i, entry in enumerate(entries)}}
-
-
-def _step(scenario: Scenario) -> dict[str, Any]:
-    """Build the server optimiser, and return it as a keyword argument for the strategy; {} for the default, "plain"."""
-    if scenario.step == Scenario.model_fields["step"].default:
-        return {}
-    _check_filtering(scenario, "step", '"plain"', "whose step is its own", scenario.step.name)
-    return {"step": build("step", STEPS, scenario.step)}
+    return {f"partition-{i}": entry for i, entry in enumerate(entries)}
 
 
 def _root(scenario: Scenario) -> TrustedRoot:
@@ -356,24 +299,17 @@ def _with_trim(scenario: Scenario) -> Component:
     return in_own_words(Component(name=scenario.strategy.name, **params), nodes, optional=isinstance(typed, str))
 
 
-def byzantine_partitions(scenario: Scenario) -> frozenset[int]:
-    """Return the partition ids of the ``scenario.byzantine`` attacking nodes.
-
-    They are the first entries of ``attack.partitions`` if that is set, and otherwise drawn at random from the seed.
-    """
-    return scenario.byzantine_partitions
-
-
 def client_mods(scenario: Scenario) -> list[Mod]:
     """Return the mods that all nodes run, outermost first. The threat model puts the attack before or after compression."""
     if scenario.app:
         return _around([] if scenario.strategy.name == UNCHANGED else [configured_mod], scenario, scenario.app.reply)
     reply = make_problem(scenario).reply
+    settings = scenario.settings
     compression = CompressionMod(
-        make_packing(scenario),
-        error_feedback=None if scenario.error_feedback == "auto" else scenario.error_feedback,
+        settings.make_packing(),
+        error_feedback=settings.error_feedback,
         reply=reply,
-        report_norm=reported_norm(scenario.strategy),
+        report_norm=reported_norm(settings.strategy),
         report_delta=True,
     )
     return _around([compression], scenario, reply)
@@ -397,7 +333,7 @@ def _around(compression: list[Mod], scenario: Scenario, reply: Reply) -> list[Mo
 def _attack_mod(scenario: Scenario, reply: Reply) -> Mod:
     """Return the Byzantine nodes' client mod. For a colluding attack it only tags replies, to be overwritten later."""
     schedule, component = _scheduled(scenario.attack)
-    given: dict[str, Any] = {"partitions": byzantine_partitions(scenario), "schedule": schedule}
+    given: dict[str, Any] = {"partitions": scenario.byzantine_partitions, "schedule": schedule}
     attack_type = _attack_type(component)
     if issubclass(attack_type, Collusion):
         return Accomplice(**given)
@@ -439,17 +375,19 @@ def check_components(scenario: Scenario) -> None:
             _check_app(scenario, scenario.app)
         else:
             _check_components(scenario)
-    except UnknownKeyError as error:
-        head, _, name = str(error).partition(" ")[0].partition(".")
-        if name not in Scenario.model_fields:
-            raise
-        where = f"{name} is the scenario's own: it belongs above [{head}], in a suite below [base]"
-        raise UnknownKeyError(f"{head}.{name} is no parameter of the {head}; {where}") from error
+    except ConfigurationError as error:
+        message = _TABLE_PREFIX.sub("", str(error))
+        head, _, name = message.partition(" ")[0].partition(".")
+        if isinstance(error, UnknownKeyError) and name in Scenario.model_fields:
+            where = f"{name} is the scenario's own: it belongs above [{head}], in a suite below [base]"
+            message = f"{head}.{name} is no parameter of the {head}; {where}"
+        error.args = (message,)
+        raise
 
 
 def _check_components(scenario: Scenario) -> None:
     require(scenario.nodes <= _MAX_NODES, "nodes", scenario.nodes, f"at most {_MAX_NODES:,}")
-    packing, model = make_packing(scenario), make_problem(scenario).initial()
+    packing, model = scenario.settings.make_packing(), make_problem(scenario).initial()
     try:
         packing.check(packing.layout(model))
     except ConfigurationError as error:
@@ -476,7 +414,7 @@ def _check_app(scenario: Scenario, app: FlowerApp) -> None:
         plain = compressor == "identity" or "compressor" not in scenario.model_fields_set
         require(plain, "compressor", compressor, f"left out with the strategy {UNCHANGED!r}, which runs without the plugin")
     else:
-        Settings.from_run_config(app_settings(scenario)).make_strategy(**_stand_in_root(scenario)).check_nodes(scenario.nodes)
+        server_settings(scenario).make_strategy(**_stand_in_root(scenario)).check_nodes(scenario.nodes)
     client_mods(scenario)
     make_collusion(scenario)
 
@@ -625,7 +563,7 @@ def outside_theory(scenario: Scenario) -> str | None:
 
 def too_small_to_fold(scenario: Scenario) -> str | None:
     """Return a warning if the scenario is below one bit, but has no array that can go there; otherwise None."""
-    if make_packing(scenario).folds == 1 or can_fold_model(Layout.of(make_problem(scenario).initial()).shapes):
+    if scenario.settings.make_packing().folds == 1 or can_fold_model(Layout.of(make_problem(scenario).initial()).shapes):
         return None
     return "compressor.bits has no effect below one, because no array is large enough (docs/reference/codec.md#folding)"
 

@@ -27,13 +27,12 @@ from flwr_robustcomp.component import Component, flatten, one_line
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.simulations.scenario import Scenario, load_toml
-from flwr_robustcomp.simulations.scenario.app_table import default_transport, with_app_table
 from flwr_robustcomp.simulations.scenario.baselines import own_parts, runs_alone
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.simulations.scenario.reach import check_reach
-from flwr_robustcomp.simulations.scenario.scenario import check_keys, names_the_default
+from flwr_robustcomp.simulations.scenario.scenario import check_keys, default_transport, names_the_default, without_table
 from flwr_robustcomp.simulations.scenario.swept import checked_sweep, shown, takes, with_value
 from flwr_robustcomp.simulations.scenario.unused import unused_settings
 from flwr_robustcomp.strategies.registry import OWN_COMPRESSOR
@@ -129,7 +128,7 @@ class SuiteStrategy(Component):
         if TABLE not in entry:
             require("name" in entry, "a strategy", dict(entry), f"a table with a name, or with an app's table {TABLE}")
             return entry
-        fields = with_app_table(entry)
+        fields = without_table(entry)
         strategy = fields.pop("strategy")
         for key in strategy:
             require(key not in entry, f"strategy.{key}", entry.get(key), f"given once, as {TABLE}.strategy.{key}")

@@ -6,12 +6,13 @@ import functools
 import os
 import subprocess
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from flwr_robustcomp.component import Component
+from flwr_robustcomp.clients.mods.configured import TABLE
+from flwr_robustcomp.component import flatten
 from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.simulations.apps.folder import read_manifest
@@ -19,8 +20,8 @@ from flwr_robustcomp.simulations.apps.run import roster_of
 from flwr_robustcomp.simulations.apps.survey import Survey, resolve, survey
 from flwr_robustcomp.simulations.report.trial import Notes
 from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, PEER, UNCHANGED, FlowerApp
-from flwr_robustcomp.simulations.scenario.setup import app_settings
-from flwr_robustcomp.simulations.scenario.suite import Suite
+from flwr_robustcomp.simulations.scenario.scenario import without_table
+from flwr_robustcomp.simulations.scenario.suite import Suite, SuiteStrategy
 from flwr_robustcomp.simulations.trial.diff import app_diff
 from flwr_robustcomp.wire.flower.supernode import COMMAND_MODULE
 
@@ -64,12 +65,16 @@ print("\\nimport_seconds", time.process_time() - began)
 
 @dataclass(frozen=True)
 class Trial:
-    """The plan of `robustcomp trial`: the app, facts from its first round, all recipes on one seed, and the number of seeds."""
+    """The plan of `robustcomp trial`: the app, facts from its first round, all recipes on one seed, and the number of seeds.
+
+    ``tables`` has each recipe's table ``robustcomp`` by its label. The suite runs that table, and the diff adds it to the app.
+    """
 
     app: FlowerApp
     facts: Survey
     suite: Suite
     seeds: int
+    tables: Mapping[str, Mapping[str, Any]]
 
     @property
     def may_use_fewer_bits(self) -> bool:
@@ -78,12 +83,10 @@ class Trial:
 
     def with_bits(self, recipe: str, bits: float | str) -> Trial:
         """Return the plan with one more recipe: the named one at other bits."""
-        (original,) = (strategy for strategy in self.suite.strategies if strategy.label == recipe)
-        changes = {"label": label_of(recipe, bits), "compressor": Component.model_validate({"name": "arraywise", "bits": bits})}
-        if isinstance(bits, int):  # otherwise the downlink folds with the uplink
-            changes["downlink"] = Component.model_validate({"name": "auto", "bits": bits})
-        added = original.model_copy(update=changes)
-        return replace(self, suite=self.suite.model_copy(update={"strategies": [*self.suite.strategies, added]}))
+        label, table = label_of(recipe, bits), {**self.tables[recipe], "bits": bits}
+        added = SuiteStrategy.model_validate(_entry(label, table))
+        suite = self.suite.model_copy(update={"strategies": [*self.suite.strategies, added]})
+        return replace(self, suite=suite, tables={**self.tables, label: table})
 
     def repeats(self, recipes: Collection[str], attack: str) -> Suite:
         """Plan the runs on further seeds: the unchanged app and the named configurations, with and without ``attack``."""
@@ -107,7 +110,7 @@ class Trial:
         for recipe, scenario in {cell.group.strategy: cell.scenario for cell in self.suite.cells()}.items():
             if scenario.strategy.name == UNCHANGED or scenario.root_partition is not None:
                 continue
-            settings = app_settings(scenario)
+            settings = flatten({TABLE: self.tables[recipe]})
             if roster := roster_of(self.app, scenario):
                 settings["robustcomp.strategy.roster"], notes.caveats[recipe] = roster, _UNEQUAL
                 if (largest := max(sizes, default=0) / max(1, sum(sizes))) > _EVEN * max(0.2, 1 / scenario.nodes):
@@ -147,15 +150,17 @@ def plan(app: dict[str, Any], nodes: int, seeds: int, *, search: bool = False, r
         first, *others = (node for node in facts.first_sample if node != root_partition)
         partitions = [first, *(node for node in range(nodes) if node not in (*facts.first_sample, root_partition)), *others]
         attacks = [{**attack, "partitions": partitions[:byzantine]} for attack in attacks]
+    tables = _recipes(facts, root_partition)
+    recipes = [_entry(label, table) for label, table in tables.items()]
+    peers = [] if facts.private else [{"label": "FedTrimmedAvg", "name": UNCHANGED, **PEER}]
     suite = {
         "title": f"Trial of {read_manifest(Path(resolved.path), {}).name}",
         "base": base,
-        "strategies": _recipes(facts, root_partition),
-        "compressors": ["arraywise"],
+        "strategies": [{"label": f"your {facts.strategy}", "name": UNCHANGED}, *recipes, *peers],
         "attacks": attacks,
         "byzantine": [0, byzantine],
     }
-    return Trial(resolved, facts, _with_honest_root(Suite.parse(suite)), seeds)
+    return Trial(resolved, facts, _with_honest_root(Suite.parse(suite)), seeds, tables)
 
 
 def _with_honest_root(suite: Suite) -> Suite:
@@ -168,28 +173,32 @@ def _with_honest_root(suite: Suite) -> Suite:
     return suite
 
 
-def _recipes(facts: Survey, root_partition: int | None) -> list[dict[str, Any]]:
-    default, sizes = {"name": "robust-compressed", "downlink": "auto"}, facts.examples.values()
-    sparse = {**default, "compressor": {"name": "top-k", "ratio": 0.025, "values": "eden"}}
-    if facts.sampled >= 5:  # as Krum needs; it also works where honest updates are nearly orthogonal
-        sparse["filters"] = "multi-krum"
-    # NormThreshold has no server optimiser; the filter "norm" is the same rule.
-    threshold = {"name": "robust-compressed", "filters": "norm"} if facts.has_optimiser else {"name": "norm-threshold"}
-    unequal = max(sizes, default=0) > _EVEN * min(sizes, default=0)
-    unchanged = {"label": f"your {facts.strategy}", "name": UNCHANGED}
-    uncompressed = {"label": "uncompressed", "name": "robust-compressed", "compressor": "identity"}
+def _entry(label: str, table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a recipe as a suite's strategy. No default of its rule is written out, since the app's strategy may change it."""
+    fields = without_table({TABLE: table})
+    name = fields.pop("strategy")["name"]
+    return {"label": label, "name": name, **fields, **table.get("strategy", {})}
+
+
+def _recipes(facts: Survey, root_partition: int | None) -> dict[str, dict[str, Any]]:
+    """Return the table ``robustcomp`` of each recipe, by its label."""
+    uncompressed = {"compressor": "identity"}
     if facts.private:  # other filters, rules and weights would void its guarantee
-        return [unchanged, {"label": "default", **default}, uncompressed, {"label": "unfiltered", **default, "trim": 0}]
-    return [
-        unchanged,
-        {"label": "default", **default},
-        *([{"label": "roster", **default, "roster": True}] if unequal else []),
-        *([] if root_partition is None else [{"label": "root", **default, "root_partition": root_partition}]),
-        uncompressed,
-        {"label": "sparse", **sparse},
-        {"label": "norm-threshold", **threshold, "trim": 0.2, "compressor": "l1-sign"},
-        {"label": "FedTrimmedAvg", "name": UNCHANGED, **PEER},
-    ]
+        return {"default": {}, "uncompressed": uncompressed, "unfiltered": {"strategy": {"trim": 0}}}
+    tables: dict[str, dict[str, Any]] = {"default": {}}
+    sizes = facts.examples.values()
+    if max(sizes, default=0) > _EVEN * min(sizes, default=0):
+        tables["roster"] = {"strategy": {"roster": True}}
+    if root_partition is not None:
+        tables["root"] = {"strategy": {"root_partition": root_partition}}
+    tables["uncompressed"] = uncompressed
+    tables["sparse"] = {"compressor": {"name": "top-k", "ratio": 0.025, "values": "eden"}, "downlink": "auto"}
+    if facts.sampled >= 5:  # as Krum needs; it also works where honest updates are nearly orthogonal
+        tables["sparse"]["strategy"] = {"filters": "multi-krum"}
+    # NormThreshold has no server optimiser; the filter "norm" is the same rule.
+    threshold = {"filters": "norm"} if facts.has_optimiser else {"name": "norm-threshold"}
+    tables["norm-threshold"] = {"compressor": "l1-sign", "strategy": {**threshold, "trim": 0.2}}
+    return tables
 
 
 @functools.cache

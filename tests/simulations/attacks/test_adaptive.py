@@ -20,7 +20,6 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.app import CLIENT_APP
 from flwr_robustcomp.simulations.attacks import Collusion, Decoys, Drift, Seen, Spread, UnderEigenvalue, UnderThreshold
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 from tests.simulations.kit import small, training_messages
 
 H, B, D, TRIM = 90, 10, 400, 11
@@ -196,7 +195,7 @@ def test_on_the_wire_each_node_sends_its_own_row_as_it_was_foreseen(compressor: 
         with InProcessGrid(CLIENT_APP, scenario.nodes, run_config=config) as inner:
             grid = ColludingGrid(inner, attack, reply="update") if attack else inner
             replies = sorted(grid.send_and_receive(training_messages(scenario, inner)), key=lambda r: r.metadata.src_node_id)
-            liars = [inner.partition_of[r.metadata.src_node_id] in byzantine_partitions(scenario) for r in replies]
+            liars = [inner.partition_of[r.metadata.src_node_id] in scenario.byzantine_partitions for r in replies]
             arrays = [
                 next(iter(r.content.array_records["arrays"].values())) for r, lies in zip(replies, liars, strict=True) if lies
             ]

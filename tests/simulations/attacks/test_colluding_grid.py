@@ -23,7 +23,7 @@ from flwr_robustcomp.simulations.attacks import ATTACKS, InnerProduct, WarmUp
 from flwr_robustcomp.simulations.attacks.accomplice import MARK, Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.runs.quiet import quiet_flower
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, check_components, make_strategy
+from flwr_robustcomp.simulations.scenario.setup import check_components, make_strategy
 from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.wire.downlink import DOWNLINKS
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD
@@ -53,7 +53,7 @@ def _replies(scenario: Scenario, attack: Any, **options: Any) -> tuple[list[Mess
             messages = training_messages(scenario, inner)
             found.append(sorted(grid.send_and_receive(messages), key=lambda r: r.metadata.src_node_id))
             partitions = [inner.partition_of[r.metadata.src_node_id] for r in found[-1]]
-    liars = {i for i, p in enumerate(partitions) if p in byzantine_partitions(scenario)}
+    liars = {i for i, p in enumerate(partitions) if p in scenario.byzantine_partitions}
     return found[0], found[1], liars
 
 
@@ -131,7 +131,7 @@ def test_a_marked_reply_is_held_until_all_have_come() -> None:
     with Slow(CLIENT_APP, 10, run_config=scenario.to_run_config()) as inner:
         grid = ColludingGrid(inner, InnerProduct(), reply="update")
         ids = list(grid.push_messages(training_messages(scenario, inner)))
-        honest = next(i for i, p in zip(ids, range(10), strict=True) if p not in byzantine_partitions(scenario))
+        honest = next(i for i, p in zip(ids, range(10), strict=True) if p not in scenario.byzantine_partitions)
         inner.late = honest
         assert len(list(grid.pull_messages(ids))) == 7
         inner.late = None
@@ -167,7 +167,7 @@ def test_error_replies_stay_what_they_are(monkeypatch: pytest.MonkeyPatch) -> No
     from flwr_robustcomp.simulations.problems import LeastSquares
 
     original, scenario = LeastSquares.gradient, small(attack="min-max")
-    broken = {min(byzantine_partitions(scenario)), min(set(range(10)) - byzantine_partitions(scenario))}
+    broken = {min(scenario.byzantine_partitions), min(set(range(10)) - scenario.byzantine_partitions)}
 
     def gradient(self: LeastSquares, partition: int, *rest: Any) -> Any:
         factor = float("nan") if partition in broken else 1.0
@@ -252,7 +252,7 @@ def _errors(attack: Any, **changes: Any) -> tuple[Scenario, list[dict[str, Any]]
 def test_under_the_threshold_nobody_is_ever_trimmed(compressor: Any, adversary: str) -> None:
     scenario, records = _errors("under-threshold", compressor=compressor, adversary=adversary, rounds=5)
     for record in records[1:]:
-        assert byzantine_partitions(scenario).isdisjoint(record["trimmed"])
+        assert scenario.byzantine_partitions.isdisjoint(record["trimmed"])
         assert record["rejected"] == {}
 
 
@@ -275,7 +275,7 @@ def test_reported_norms_are_believed_and_survive(compressor: Any, adversary: str
     strategy = {**SQUARES["strategy"], "norm": "reported"}
     scenario, records = _errors("under-threshold", strategy=strategy, adversary=adversary, compressor=compressor, rounds=5)
     for record in records[1:]:
-        assert byzantine_partitions(scenario).isdisjoint(record["trimmed"])
+        assert scenario.byzantine_partitions.isdisjoint(record["trimmed"])
         assert record["rejected"] == {}
 
 
@@ -377,6 +377,6 @@ def test_liars_that_get_the_model_again_are_overwritten_too() -> None:
                 assert len(encoder.traffic.again) == (len(robbed) if round_ == 2 else 0)
         return sent
 
-    whole, liars = play(()), byzantine_partitions(scenario)
+    whole, liars = play(()), scenario.byzantine_partitions
     assert play(liars) == whole
     assert play(range(10)) == whole  # the attack's state moves once in a round

@@ -7,7 +7,6 @@ import pytest
 
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.comparison.summary import Row, curves_of, format_metric, headline, summarize
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 from flwr_robustcomp.simulations.scenario.suite import Group, Suite, SuiteCell
 from tests.simulations.kit import SMALL
 
@@ -31,7 +30,7 @@ def _records(errors: list[float | None], trimmed: list[list[int]]) -> list[Round
 
 def test_a_row_is_the_mean_over_the_seeds() -> None:
     cells = _cells(seeds=[0, 1])
-    liars = [sorted(byzantine_partitions(cell.scenario)) for cell in cells]
+    liars = [sorted(cell.scenario.byzantine_partitions) for cell in cells]
     honest = [next(n for n in range(10) if n not in nodes) for nodes in liars]
     curves = {
         # Rounds 1 and 2 are the first half, and do not count.
@@ -47,7 +46,7 @@ def test_a_row_is_the_mean_over_the_seeds() -> None:
 
 def test_rounds_that_trim_nobody_count_against_the_recall():
     (cell,) = _cells()
-    attackers = sorted(byzantine_partitions(cell.scenario))
+    attackers = sorted(cell.scenario.byzantine_partitions)
     (row,) = summarize([cell], {cell.scenario.key: _records([9, 8, 7, 6, 2.0], [[], [], attackers, []])}, "error")
     assert row.found == 0.5
 

@@ -15,7 +15,7 @@ from flwr_robustcomp.clients.attacks.labels import Poison, with_trigger
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.problems import Classification
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, make_problem
+from flwr_robustcomp.simulations.scenario.setup import make_problem
 from tests.checkpoints.kit import Stopped
 from tests.support.effort import in_turn
 
@@ -149,4 +149,4 @@ def test_a_run_with_momentum_goes_on_to_the_same_records(training: str, tmp_path
 def test_the_liars_of_these_runs_have_data_of_their_own() -> None:
     """Otherwise the tests above would show nothing."""
     scenario = _scenario(LOCAL, attack="mimic")
-    assert all(make_problem(scenario).num_examples(partition) > 100 for partition in byzantine_partitions(scenario))
+    assert all(make_problem(scenario).num_examples(partition) > 100 for partition in scenario.byzantine_partitions)

@@ -8,13 +8,12 @@ import pytest
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.simulations.report.contraction import contraction
 from flwr_robustcomp.simulations.report.filtering import detection, found, norms
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 from flwr_robustcomp.simulations.scenario.suite import SuiteCell
 from flwr_robustcomp.theory import needed_delta
 from flwr_robustcomp.theory.coverage import cover
 from tests.simulations.report.sections import CELL, run_of, section_with
 
-LIARS = sorted(byzantine_partitions(CELL.scenario))
+LIARS = sorted(CELL.scenario.byzantine_partitions)
 HONEST = next(node for node in range(10) if node not in LIARS)
 
 

@@ -17,7 +17,7 @@ from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario, r
 from flwr_robustcomp.simulations.app import CLIENT_APP, server_app
 from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from flwr_robustcomp.simulations.runs.run import Engine
-from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES, byzantine_partitions
+from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from tests.simulations.kit import digits, small
 from tests.support.effort import effort
@@ -59,7 +59,7 @@ def _clean(feedback: bool) -> float:
 
 def _found(scenario: Scenario, records: list[RoundRecord]) -> float:
     """Return the share of the Byzantine nodes among the trimmed, over the rounds given."""
-    liars = byzantine_partitions(scenario)
+    liars = scenario.byzantine_partitions
     return float(np.mean([len(liars & set(record["trimmed"])) / len(liars) for record in records]))
 
 

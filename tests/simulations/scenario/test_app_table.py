@@ -6,7 +6,8 @@ from flwr_robustcomp import Settings
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.scenario.setup import app_settings, client_mods, make_strategy
+from flwr_robustcomp.simulations.apps.session import _with_settings
+from flwr_robustcomp.simulations.scenario.setup import client_mods, make_strategy, server_settings
 from flwr_robustcomp.simulations.scenario.suite import Suite
 
 BASE = {"nodes": 6, "rounds": 2, "problem": {"name": "digits", "hidden": 4}}
@@ -36,7 +37,7 @@ def test_a_scenario_builds_what_the_app_builds(table):
     scenario = Scenario.parse(BASE | {"robustcomp": table})
     assert parts(make_strategy(scenario), *client_mods(scenario)) == expected
     assert Scenario.from_run_config(scenario.to_run_config()).key == scenario.key
-    in_an_app = Settings.from_run_config(app_settings(scenario))
+    in_an_app = Settings.from_run_config(_with_settings({}, server_settings(scenario)))
     assert parts(in_an_app.make_strategy(), in_an_app.make_mod()) == expected
 
 

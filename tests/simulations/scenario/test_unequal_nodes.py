@@ -5,7 +5,7 @@ import pytest
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.attacks import WeightAware
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, check_components
+from flwr_robustcomp.simulations.scenario.setup import check_components
 
 PROBLEM = {"name": "classification", "hidden": 8, "partition": "sizes", "sizes": [600, 100, 60, 40, 40, 40]}
 BASE = Scenario(problem=PROBLEM, nodes=6, rounds=2, compressor="identity", strategy="fed-avg")
@@ -16,7 +16,7 @@ def losses(**changes):
 
 
 def test_the_attackers_are_the_first_of_those_listed():
-    assert byzantine_partitions(BASE.varied(byzantine=2, attack={"name": "zero", "partitions": [4, 1, 0]})) == {1, 4}
+    assert BASE.varied(byzantine=2, attack={"name": "zero", "partitions": [4, 1, 0]}).byzantine_partitions == {1, 4}
 
 
 def test_a_claimed_size_takes_over_fedavg_in_the_rounds_of_the_attack():

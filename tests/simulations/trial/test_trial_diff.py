@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from flwr_robustcomp import configured_strategy
+from flwr_robustcomp import Settings, configured_strategy
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid, run_scenario, run_server_app
@@ -56,6 +56,13 @@ def test_the_patched_app_gives_the_trials_result(tmp_path, monkeypatch, recipe, 
     assert np.average(by_node, weights=range(10, 15)) == pytest.approx(losses(measured)[-1], rel=1e-6)
 
 
+def effective(config):
+    """Return the app's own keys of a run config, and the plugin's settings however they are written."""
+    own = {key: value for key, value in config.items() if not key.startswith("robustcomp.")}
+    settings = Settings.from_run_config(config)
+    return own, settings.strategy, settings.step, settings.make_packing(), settings.make_downlink(), settings.chosen_feedback
+
+
 @pytest.mark.slow
 def test_every_diff_has_the_settings_that_its_recipe_ran_with(tmp_path, monkeypatch):
     def spy(strategy, config, **options):
@@ -73,7 +80,7 @@ def test_every_diff_has_the_settings_that_its_recipe_ran_with(tmp_path, monkeypa
         run_scenario(next(cell.scenario for cell in trial.suite.cells() if cell.group.strategy == recipe))
         patched = shutil.copytree(folder, tmp_path / recipe)
         subprocess.run(["git", "apply"], input=diff.encode(), cwd=patched, check=True)
-        assert read_manifest(patched, {}).run_config == measured.pop(), recipe
+        assert effective(read_manifest(patched, {}).run_config) == effective(measured.pop()), recipe
 
 
 SOURCES = [Path("tiny/client.py"), Path("tiny/server.py")]
