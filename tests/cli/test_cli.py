@@ -285,7 +285,7 @@ def test_run_prints_the_curve_and_records_it(main: Main, tmp_path: Path, monkeyp
     (index,) = (tmp_path / "out" / "mine" / CELLS_FILE).read_text().splitlines()
     cell = json.loads(index)
     assert cell.pop("settings")["attack"]["name"] == "gaussian-noise"
-    assert list(cell.pop("inputs")) == ["the package flwr_robustcomp", "the package flwr"]
+    assert cell.pop("inputs").keys() >= {"the package flwr_robustcomp", "the package flwr", "the package torch"}
     assert cell == {
         "format": 11,
         "warnings": [],
