@@ -18,7 +18,8 @@ from flwr_robustcomp.checkpoints.kept import KeptRounds, earlier_snapshot
 from flwr_robustcomp.checkpoints.recovery import read_latest
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, model_in
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
-from flwr_robustcomp.strategies.progress.tracker import saved_best
+from flwr_robustcomp.strategies.progress.tracker import ProgressState
+from flwr_robustcomp.strategies.state import from_records
 from flwr_robustcomp.wire.model_file import write_npz, write_safetensors
 
 __all__ = ["Exported", "export_model"]
@@ -68,7 +69,7 @@ def _of_round(folder: Path, latest: Snapshot, round_: int) -> Exported:
 
 def _best(folder: Path, latest: Snapshot) -> Exported:
     """Return the model that the policy has kept, or else the kept round with the best main metric on the server."""
-    best = saved_best(latest.records.get("strategy", RecordDict()))
+    best = from_records(ProgressState, latest.records.get("strategy", RecordDict())).best
     if best is not None and best.arrays is not None and best.round_ is not None:
         return Exported(best.arrays, best.round_, f"the best with {best.metric} {best.value:.4g}")
     kept = {*KeptRounds(folder).before(latest.round_), latest.round_}

@@ -16,6 +16,7 @@
 | 12 | | The app's variables, the experiment and the run's identity. A mark of strict runs replaces the names of the stages. |
 | 13 | | The table of the objects that the app's variables share, and the aggregate that an app's own loop has replaced. |
 | | | The remainders of half precision, format 3 of the downlink's checksums, and the first norms of ``catch-up``. |
+| | | The bit rate is one JSON text. |
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ __all__ = ["Inherited", "comparable_settings", "stored_settings", "upgrade_check
 
 _RELEASES_WITHOUT_SETTINGS: dict[int, Release] = {1: "0.1.0", 2: "0.2.0"}
 
+_BITS = "robustcomp.bits"
 _LEDGER = "robustcomp.ledger"
 _LEDGER_DEFAULTS: dict[str, Any] = {"steps": [], "stretch": 1.0, "peak": 0.0, "changes": "{}", "judged": True}
 
@@ -77,6 +79,7 @@ def upgrade_checkpoint(manifest: dict[str, Any], records: dict[str, RecordDict])
     format_ = manifest["format"]
     if format_ == 12:
         upgrade_transport(records, manifest.get("settings", {}))
+        _upgrade_bit_rate(records.get("strategy", RecordDict()))
         if records.get("variables"):  # its objects stand where they are used, which is still valid
             records["variables"]["objects"] = ConfigRecord({"table": "[]", "links": "{}"})
     if format_ >= 12:
@@ -85,6 +88,7 @@ def upgrade_checkpoint(manifest: dict[str, Any], records: dict[str, RecordDict])
     if "strategy" in records:
         _upgrade_strategy(records["strategy"])
         upgrade_transport(records, manifest.get("settings", {}))
+        _upgrade_bit_rate(records.get("strategy", RecordDict()))
     changed_defaults = _ANY_SETTING if format_ < 11 else _DEFENCE_SETTINGS
     if format_ > 1:
         return Inherited(changed_defaults=changed_defaults)
@@ -137,6 +141,18 @@ def _upgrade_strategy(state: RecordDict) -> None:
     if highest:  # all that formats 5 and 6 know of the curve
         curve = {"sign": 1, "count": 1, "first": highest, "best": highest, "latest": highest, "latest_round": 0}
         state["robustcomp.progress"] = ConfigRecord({"json": json.dumps({"curves": {"accuracy": curve}})})
+
+
+def _upgrade_bit_rate(state: RecordDict) -> None:
+    """Move the most folds into the rate's JSON, where an infinite norm stood for a failed node."""
+    record = state.config_records.get(_BITS)
+    if record is None or "most_folds" not in record:
+        return
+    rate = TypeAdapter(Json[dict[str, Any]]).validate_python(record["rate"])
+    norms = TypeAdapter(dict[int, float]).validate_python(rate.get("norms", {}))
+    rate["norms"] = {node: norm for node, norm in norms.items() if math.isfinite(norm)}
+    rate["failed"] = [node for node in norms if node not in rate["norms"]]
+    state[_BITS] = ConfigRecord({"rate": json.dumps(rate | {"most_folds": record["most_folds"]})})
 
 
 def _take_metrics(records: dict[str, RecordDict]) -> dict[int, dict[str, MetricRecord]]:

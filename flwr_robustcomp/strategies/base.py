@@ -26,11 +26,10 @@ from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.flower.builtin import check_nodes
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.private import check_wrapped
-from flwr_robustcomp.strategies.flower.stateful import tensors_in
+from flwr_robustcomp.strategies.nodes.ledger import Count
 from flwr_robustcomp.strategies.nodes.renumbering import renumbered
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, Sampler, gather_nodes
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.checks import shown
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
@@ -41,6 +40,7 @@ from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, of
 from flwr_robustcomp.strategies.server.server import Aggregate, StagedDefence
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.server_step import check_vectors
+from flwr_robustcomp.strategies.state import Entry, Tensors
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.downlink import Downlink
 
@@ -411,14 +411,15 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def state(self) -> RecordDict:
         """Return the checkpoint state: each node's rejection counts, the vectors kept between rounds, and the seed."""
-        state = RecordDict({**self._server.save(), self.state_record: wire.to_arrays(dict(self.carried))})
+        state = self._server.save()
+        Tensors(self.state_record).write(state, dict(self.carried))
         if self.seed is not None:
-            state[self.seed_record] = ConfigRecord({"seed": self.seed})
+            Entry(self.seed_record, "seed").write(state, self.seed)
         return state
 
     def restore(self, state: RecordDict) -> None:
         """Resume from a checkpoint made by `state`. An invalid state raises `ConfigurationError` and changes nothing."""
-        carried = tensors_in(state, self.state_record)
+        carried = Tensors(self.state_record).read(state)
         seed = self._seed_in(state)
         self.check_carried(carried)
         self._server.resume_from(state)
@@ -428,7 +429,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
         layout = self.packing.layout(wire.shared_tensors(model))
-        self.check_carried(tensors_in(state, self.state_record), layout.dim, layout.working_dtype)
+        self.check_carried(Tensors(self.state_record).read(state), layout.dim, layout.working_dtype)
         self._seed_in(state)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
@@ -440,10 +441,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def _seed_in(self, state: RecordDict) -> int | None:
         """Return the checkpoint's random seed, or the current seed if it has none; None if the strategy has no seed."""
-        record = state.get(self.seed_record)
-        if self.seed is None or not isinstance(record, ConfigRecord):
-            return self.seed
-        seed = record.get("seed")
-        if type(seed) is not int or not 0 <= seed < 2**64:
-            raise ConfigurationError(f"seed of {self.seed_record!r} must be an integer in [0, 2**64), got {shown(seed)}")
-        return seed
+        if self.seed is None:
+            return None
+        seed: int | None = Entry(self.seed_record, "seed").read(state, Count)
+        return self.seed if seed is None else seed

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -15,23 +14,24 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.differences import array_differences
 from flwr_robustcomp.compressors.packing.layout import COMPLEX
-from flwr_robustcomp.errors import ConfigurationError, WireError, printable, require
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.flower.builtin import carried_by, flower_ancestors, layers_of
 from flwr_robustcomp.strategies.flower.private import PRIVATE
+from flwr_robustcomp.strategies.state import Arrays, Entry, Tensors
 from flwr_robustcomp.wire.privacy import SPENT_RECORD
 
 __all__ = [
     "CLIP_RECORD",
     "Stateful",
-    "arrays_in",
     "check_state",
     "has_foreign_moments",
     "stateful",
-    "tensors_in",
 ]
 
 CLIP_RECORD = "robustcomp.clipping-norm"
 """Name of the checkpoint's ConfigRecord with the current norm of adaptive clipping."""
+
+_CLIPPING_NORM = Entry(CLIP_RECORD, "norm")
 
 
 @runtime_checkable
@@ -71,23 +71,6 @@ def has_foreign_moments(strategy: Strategy, state: RecordDict) -> bool:
     return any(state.get(name) and name not in carried for name in ("m_t", "momentum_vector"))
 
 
-def arrays_in(state: RecordDict, name: str) -> ArrayRecord:
-    """Return an ArrayRecord of a checkpoint; `ConfigurationError` if there is none, or another kind of record."""
-    if not isinstance(record := state.get(name), ArrayRecord):
-        raise ConfigurationError(f"{name!r} must be an ArrayRecord, got {type(record).__name__}")
-    return record
-
-
-def tensors_in(
-    state: RecordDict, name: str, read: Callable[[ArrayRecord], dict[str, Tensor]] = wire.from_arrays
-) -> dict[str, Tensor]:
-    """Return a checkpoint's ArrayRecord as tensors; empty if it is missing, `ConfigurationError` if it is malformed."""
-    try:
-        return read(arrays_in(state, name)) if name in state else {}
-    except WireError as error:
-        raise ConfigurationError(f"{name!r} must hold arrays that can be read: {printable(str(error))}") from error
-
-
 class _Flowers:
     """Saves and restores a Flower strategy's state: optimiser arrays, clipping norm, privacy accountant, wrapped strategy."""
 
@@ -106,7 +89,7 @@ class _Flowers:
                 named = value.items() if isinstance(value, dict) else enumerate(value)
                 state[name] = ArrayRecord({str(key): Array(np.asarray(array)) for key, array in named})
         if self._adaptive:
-            state[CLIP_RECORD] = ConfigRecord({"norm": float(self._strategy.clipping_norm)})
+            _CLIPPING_NORM.write(state, float(self._strategy.clipping_norm))
         if self._accountant is not None:
             try:
                 state[SPENT_RECORD] = ConfigRecord({"accountant": json.dumps(self._accountant.state_dict())})
@@ -117,11 +100,11 @@ class _Flowers:
     def restore(self, state: RecordDict) -> None:
         if self._inner is not None:
             stateful(self._inner).restore(state)
-        carried = {name: _value(name, arrays_in(state, name)) if name in state else None for name in carried_by(self._strategy)}
+        carried = {name: _value(name, Arrays(name).read(state)) for name in carried_by(self._strategy)}
         for name, value in carried.items():
             setattr(self._strategy, name, value)
         if self._adaptive:
-            norm = state.config_records.get(CLIP_RECORD, ConfigRecord()).get("norm")
+            norm = _CLIPPING_NORM.read(state)
             require(isinstance(norm, float) and 0 < norm < math.inf, f"{CLIP_RECORD}.norm", norm, "a positive number")
             self._strategy.clipping_norm = norm
         if self._accountant is not None:
@@ -136,12 +119,12 @@ class _Flowers:
         if self._inner is not None:
             check_state(self._inner, state, model)
         for name in filter(state.__contains__, carried_by(self._strategy)):
-            _check_carried(name, tensors_in(state, name, wire.float_tensors), model)
+            _check_carried(name, Tensors(name, wire.float_tensors).read(state), model)
 
 
-def _value(name: str, record: ArrayRecord) -> Any:
+def _value(name: str, record: ArrayRecord | None) -> Any:
     """Convert a checkpoint's ArrayRecord to the type that Flower's server optimiser uses for its attribute ``name``."""
-    if name == "current_arrays":
+    if record is None or name == "current_arrays":
         return record
     return record.to_numpy_ndarrays() if name == "momentum_vector" else {key: array.numpy() for key, array in record.items()}
 

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Annotated
 
-from flwr.app import ConfigRecord, MetricRecord
+from flwr.app import MetricRecord
+from pydantic import ConfigDict, Field, with_config
 
-from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, Reason, Rejection, node_label
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["LEDGER_RECORD", "Ledger", "Standing"]
+__all__ = ["LEDGER_RECORD", "Count", "Ledger", "Standing"]
 
 LEDGER_RECORD = "robustcomp.ledger"
 """Name of the checkpoint's ConfigRecord with the nodes' rejection counts, their quarantine and the findings."""
@@ -24,14 +23,23 @@ _MOST_DOUBLINGS = 4
 _MOST_LISTED = 16
 
 
+Count = Annotated[int, Field(ge=0, lt=2**64)]
+"""A count or a node id, as a checkpoint may hold it."""
+
+
+@with_config(ConfigDict(extra="forbid"))
 @dataclass
 class Standing:
     """One node's rejection counts and quarantine state."""
 
     rejections: Counter[Reason] = field(default_factory=Counter)
-    in_a_row: int = 0  # malformed replies since the last accepted reply or quarantine
-    quarantines: int = 0  # since the last accepted reply
-    out_until: int = 0  # the last round of its quarantine
+    in_a_row: Count = 0  # malformed replies since the last accepted reply or quarantine
+    quarantines: Count = 0  # since the last accepted reply
+    out_until: Count = 0  # the last round of its quarantine
+
+    def __post_init__(self) -> None:
+        if min(self.rejections.values(), default=0) < 0:
+            raise ValueError("a count of rejections is negative")
 
 
 class Ledger:
@@ -125,38 +133,3 @@ class Ledger:
         if len(ranked) > _MOST_LISTED:
             entries.append(f"and {len(ranked) - _MOST_LISTED} more")
         return "; ".join(entries)
-
-    def save(self) -> ConfigRecord:
-        """Serialise the nodes' rejection counts and quarantine state for a checkpoint."""
-        entries = {
-            str(node): {**vars(standing), "rejections": {str(reason): count for reason, count in standing.rejections.items()}}
-            for node, standing in self.standings.items()
-        }
-        return ConfigRecord({"standings": json.dumps(entries)})
-
-    def load(self, state: ConfigRecord) -> dict[int, Standing]:
-        """Return the standings that `save` wrote, or raise `ConfigurationError`."""
-        try:
-            entries = json.loads(str(state["standings"]))
-            return {_node(node): _standing(entry) for node, entry in entries.items()}
-        except (AttributeError, LookupError, TypeError, ValueError, RecursionError) as error:
-            why = printable(str(error))
-            raise ConfigurationError(f"the ledger must be as a checkpoint keeps it, got another: {why}") from error
-
-
-def _node(key: str) -> int:
-    node = _count(int(key))
-    if str(node) != key:
-        raise ValueError(f"{key[:20]!r} is not the number of a node")
-    return node
-
-
-def _standing(entry: dict[str, Any]) -> Standing:
-    rejections = Counter({Reason(reason): _count(count) for reason, count in entry["rejections"].items()})
-    return Standing(rejections, **{name: _count(count) for name, count in entry.items() if name != "rejections"})
-
-
-def _count(value: object) -> int:
-    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value < 2**64:
-        raise ValueError(f"{str(value)[:20]!r} is not a count")
-    return value

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
-from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import Result, Strategy
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 from flwr_robustcomp._internal.metric_names import main_metrics, numbers_in, sign_of, with_sign
-from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.strategies.failure import Run
 from flwr_robustcomp.strategies.policy import Policy
@@ -19,13 +19,14 @@ from flwr_robustcomp.strategies.progress.best import BestModel
 from flwr_robustcomp.strategies.progress.falls import Curve
 from flwr_robustcomp.strategies.progress.good import GoodModel
 from flwr_robustcomp.strategies.progress.node_curves import NodeCurves
+from flwr_robustcomp.strategies.state import Arrays, Json
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.callers import local_of, rounds_of_starts
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationSample
 
-__all__ = ["PROGRESS_RECORDS", "Progress", "saved_best"]
+__all__ = ["PROGRESS_RECORDS", "Progress", "ProgressState"]
 
 T = TypeVar("T")
 
@@ -38,23 +39,31 @@ class _Stop(BaseException):
     """Leaves Flower's loop of rounds, which has no other exit before version 1.43."""
 
 
-class _Saved(BaseModel):
+class _Followed(BaseModel, frozen=True):
     curves: dict[str, Curve] = {}
     best: BestModel | None = None
     node_curves: NodeCurves | None = None
 
 
-def _read(state: RecordDict) -> _Saved:
-    try:
-        return _Saved.model_validate_json(str(state.get(_RECORD, {"json": "{}"}).get("json")), strict=True)
-    except ValidationError as error:
-        raise ConfigurationError(f"{_RECORD} must be as a checkpoint keeps it: {printable(one_line(error))}") from error
+_NOTHING = _Followed()
 
 
-def saved_best(state: RecordDict) -> BestModel | None:
-    """Return the best model in a strategy's saved state, if it has followed one."""
-    best = _read(state).best
-    return None if best is None else best.model_copy(update={"arrays": state.array_records.get(_BEST_MODEL)})
+@dataclass(frozen=True)
+class ProgressState:
+    """The part of a checkpoint that holds the curves and the best model."""
+
+    followed: Annotated[_Followed, Json(_RECORD, "json")] = _NOTHING
+    best_arrays: Annotated[ArrayRecord | None, Arrays(_BEST_MODEL)] = None
+
+    def __post_init__(self) -> None:
+        has_round = self.followed.best is not None and self.followed.best.round_ is not None
+        require(self.best_arrays is not None or not has_round, _BEST_MODEL, None, "saved with its round")
+
+    @property
+    def best(self) -> BestModel | None:
+        """The best model, if the run has followed one."""
+        best = self.followed.best
+        return None if best is None else best.model_copy(update={"arrays": self.best_arrays})
 
 
 class Progress:
@@ -242,45 +251,35 @@ class Progress:
             LOG.info("Training stopped after round %d: %d rounds brought no gain", best.judged_round, best.idle_rounds)
         LOG.info("The best model is that of round %d, with %s %.4g", best.round_, best.metric, best.value)
 
-    def save(self) -> RecordDict:
-        """Return the records for a checkpoint; none while there is nothing to follow."""
-        if not self.watched_curves and self.best is None:
-            return RecordDict()
-        saved = _Saved(curves=self.curves, best=self.best, node_curves=self.node_curves)
-        state = RecordDict({_RECORD: ConfigRecord({"json": saved.model_dump_json()})})
-        if self.best is not None and self.best.arrays is not None:
-            state[_BEST_MODEL] = self.best.arrays
-        return state
+    @property
+    def state(self) -> ProgressState:
+        """The curves and the best model, for a checkpoint."""
+        followed = _Followed(curves=self.curves, best=self.best, node_curves=self.node_curves)
+        return ProgressState(followed, None if self.best is None else self.best.arrays)
 
-    def resume(self, loaded: Progress) -> None:
-        """Go on from the result of `load`. A ``start`` in progress holds this object, so it is changed in place."""
-        self.reset()
-        self.curves, self.node_curves, self.best = loaded.curves, loaded.node_curves, loaded.best
+    def resume(self, state: ProgressState) -> None:
+        """Go on from a checkpoint. A curve or a best model that followed the wrong direction is dropped.
 
-    def load(self, state: RecordDict) -> Progress:
-        """Return the progress that a checkpoint holds. A change of metric would lose its best model, and is a fault.
-
-        A curve or a best model that followed the wrong direction is dropped.
+        A change of metric would lose the best model, and is a fault.
         """
-        saved = _read(state)
-        other = Progress(self.policy)
-        other.node_curves = saved.node_curves
-        for name, curve in saved.curves.items():
-            if other._watched([name]) == {name: curve.sign}:
-                other.curves[name] = curve.model_copy(update={"name": name})
-        if saved.best is None or saved.best.round_ is None or other.best is None:
-            return other
-        is_reversed = (saved.best.metric, -saved.best.sign) == (other.best.metric, other.best.sign)
-        if is_reversed and saved.best.sign != sign_of(saved.best.metric):
+        self.reset()
+        self.node_curves = state.followed.node_curves
+        for name, curve in state.followed.curves.items():
+            if self._watched([name]) == {name: curve.sign}:
+                self.curves[name] = curve.model_copy(update={"name": name})
+        self._unwatched = frozenset()
+        saved, wanted = state.best, self.best
+        if saved is None or saved.round_ is None or wanted is None:
+            return
+        is_reversed = (saved.metric, -saved.sign) == (wanted.metric, wanted.sign)
+        if is_reversed and saved.sign != sign_of(saved.metric):
             LOG.warning(
-                "The saved best model was chosen by the opposite direction of %r: the choice begins anew", other.best.metric
+                "The saved best model was chosen by the opposite direction of %r: the choice begins anew", wanted.metric
             )
-            return other
-        arrays = state.array_records.get(_BEST_MODEL)
-        require(arrays is not None, _BEST_MODEL, None, "saved with its round")
-        fault = None
-        if (saved.best.metric, saved.best.sign) != (other.best.metric, other.best.sign):
-            former = printable(saved.best.metric) + (":max" if saved.best.sign > 0 else ":min")
-            fault = f"policy.keep_best must be {former!r}, which chose the saved best model, got {self.policy.keep_best!r}"
-        other.best = saved.best.model_copy(update={"arrays": arrays, "fault": fault})
-        return other
+            return
+        if (saved.metric, saved.sign) != (wanted.metric, wanted.sign):
+            former = printable(saved.metric) + (":max" if saved.sign > 0 else ":min")
+            saved.fault = (
+                f"policy.keep_best must be {former!r}, which chose the saved best model, got {self.policy.keep_best!r}"
+            )
+        self.best = saved

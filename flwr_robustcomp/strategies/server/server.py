@@ -15,7 +15,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.blas import one_blas_thread
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.bits.controller import BitController, BitRate, Observed, Signals, Step
+from flwr_robustcomp.strategies.bits.controller import BitController, Observed, Signals, Step
 from flwr_robustcomp.strategies.bits.savings import Savings
 from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.remainders import Remainders
@@ -53,6 +53,7 @@ from flwr_robustcomp.strategies.server.phases import (
     skipping,
 )
 from flwr_robustcomp.strategies.server.transport import Transport
+from flwr_robustcomp.strategies.state import from_records, to_records
 from flwr_robustcomp.wire.privacy import Spent
 
 if TYPE_CHECKING:
@@ -392,24 +393,23 @@ class Server:
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 
     def save(self) -> RecordDict:
-        """Return the records that the parts save. The strategy adds those of the defence and of the app's strategy."""
-        records = RecordDict()
-        for part in (self.transport.history, self.transport.downlink_encoder, self.bits.rate, self.remainders):
-            records.update(part.save())
-        return records
+        """Return the records of the `ServerState`."""
+        from flwr_robustcomp.strategies.server.state import HistoryState, ServerState  # noqa: PLC0415 - only for checkpoints
+
+        history = HistoryState.of(self.transport.history)
+        downlink = self.transport.downlink_encoder.save()
+        return to_records(ServerState(history, downlink, self.bits.rate, self.remainders.by_label or None))
 
     def resume_from(self, records: RecordDict) -> None:
-        """Go on from the records of `save`. Every part loads first, so a `ConfigurationError` changes nothing."""
-        transport = self.transport
-        rate = BitRate.load(records)
-        remainders = Remainders.load(records)
-        history = transport.history.load(records)
-        downlink = transport.downlink_encoder.load(records)
+        """Go on from the records of `save`. All are read first, so a `ConfigurationError` changes nothing."""
+        from flwr_robustcomp.strategies.server.state import ServerState  # noqa: PLC0415 - as above
 
-        self.bits = BitController(transport.packing, rate)
-        self.remainders = remainders
-        transport.history.resume(history)
-        transport.downlink_encoder.resume(downlink)
+        state = from_records(ServerState, records)
+        encoder = self.transport.downlink_encoder
+        encoder.resume(encoder.load(state.downlink))
+        state.history.apply_to(self.transport.history)
+        self.bits = BitController(self.transport.packing, state.rate)
+        self.remainders = Remainders(state.remainders or {})
 
 
 def _largest_minority(nodes: int) -> int:

@@ -35,7 +35,7 @@ def test_a_wrapper_has_the_records_of_the_strategy_inside_and_the_ledger() -> No
 def test_a_wrapper_refuses_a_state_without_the_ledger() -> None:
     state = _after_a_round().state()
     del state[LEDGER_RECORD]
-    with pytest.raises(ConfigurationError, match=r"robustcomp\.ledger must be a ConfigRecord, got NoneType"):
+    with pytest.raises(ConfigurationError, match=r"robustcomp\.ledger"):
         Decompressed(FedAdam(**SAMPLING), compressor=L1Sign()).restore(state)
 
 

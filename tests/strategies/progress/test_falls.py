@@ -7,7 +7,8 @@ import pytest
 
 from flwr_robustcomp import Policy
 from flwr_robustcomp.strategies.progress.falls import Curve, ends_collapsed
-from flwr_robustcomp.strategies.progress.tracker import Progress
+from flwr_robustcomp.strategies.progress.tracker import Progress, ProgressState
+from flwr_robustcomp.strategies.state import from_records, to_records
 
 LEARNING = 0.9 - 0.8 * 0.5 ** np.arange(11)
 
@@ -17,7 +18,7 @@ def good_rounds(name, curve):
     progress, alarms = Progress(Policy()), []
     for round_, value in enumerate(curve):
         alarms.append(progress.watch(round_, {name: value, "seconds": -round_}))
-        progress = progress.load(progress.save())
+        progress.resume(from_records(ProgressState, to_records(progress.state)))
     return [good for _, good in filter(None, alarms)]
 
 
@@ -64,5 +65,6 @@ def test_a_negated_loss_falls_exactly_when_the_loss_rises(scale):
 def test_a_resumed_run_drops_the_curves_that_had_a_wrong_or_guessed_direction():
     former = Progress(Policy())
     former.curves = {"neg_loss": Curve(sign=-1), "accuracy_drop": Curve(sign=1), "neg_mse": Curve(sign=1), "acc": Curve(sign=1)}
-    curves = former.load(former.save()).curves
+    former.resume(from_records(ProgressState, to_records(former.state)))
+    curves = former.curves
     assert {name: curve.is_score for name, curve in curves.items()} == {"neg_mse": False, "acc": True}

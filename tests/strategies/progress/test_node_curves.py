@@ -7,8 +7,9 @@ import pytest
 from flwr.app import Error, Message, MetricRecord, RecordDict
 
 from flwr_robustcomp import Policy
-from flwr_robustcomp.strategies.progress.tracker import Progress
+from flwr_robustcomp.strategies.progress.tracker import Progress, ProgressState
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver, EvaluationSample
+from flwr_robustcomp.strategies.state import from_records, to_records
 from tests.support.effort import effort
 
 LAST_GOOD = 15
@@ -135,7 +136,7 @@ def test_a_checkpoint_keeps_the_collapse_and_a_recovery_ends_it():
     progress, course = Progress(Policy()), []
     for round_, loss in enumerate([2.0, 1.0, math.nan, math.nan, 1.0, 0.9, 90.0], 1):
         alarm = progress.watch_nodes(round_, sample_of({node: {"loss": loss} for node in range(3)}), 3)
-        progress = progress.load(progress.save())
+        progress.resume(from_records(ProgressState, to_records(progress.state)))
         (curve,) = progress.watched_curves
         course.append((alarm and alarm[1], curve.collapsed, curve.good_round))
     assert course[2:] == [(2, True, 2), (None, True, 2), (None, False, 5), (None, False, 6), (6, True, 6)]
