@@ -13,11 +13,13 @@ from flwr_robustcomp import Arraywise, Downlink, WireError, wire
 from flwr_robustcomp.checkpoints.records import rebuild
 from flwr_robustcomp.checkpoints.snapshot import Members, read_snapshot
 from flwr_robustcomp.clients.incoming import ARRAYS, receive
+from flwr_robustcomp.migrations.checkpoint import upgrade_checkpoint
 from flwr_robustcomp.migrations.payloads import ARRAYWISE_2, upgraded_arraywise
 from flwr_robustcomp.migrations.transport import upgrade_transport
 from flwr_robustcomp.strategies.bits.controller import BitRate
 from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer
 from flwr_robustcomp.strategies.downlink.forms import Nodes
+from flwr_robustcomp.strategies.state import Json
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD, Header
 from flwr_robustcomp.wire.downlink.replica import fingerprint
 from flwr_robustcomp.wire.rounded import nearest
@@ -210,5 +212,7 @@ def test_the_bits_keep_their_limit_and_the_share_that_was_undone(below_one_bit):
     before = records["strategy"][BITS]
     assert set(before) == {"most_folds", "undone", "folded", "folds", "phase", "step"}  # the last three end here
     before.update(most_folds=4, undone=0.125)
-    upgrade_transport(records, read_snapshot(below_one_bit).settings)
-    assert BitRate.load(records["strategy"]) == BitRate(most_folds=4, undone_shares={"tall": 0.125, "wide": 0.125})
+    upgrade_checkpoint({"format": 12, "settings": read_snapshot(below_one_bit).settings}, records)
+    assert Json(BITS, "rate").read(records["strategy"], BitRate) == BitRate(
+        most_folds=4, undone_shares={"tall": 0.125, "wide": 0.125}
+    )

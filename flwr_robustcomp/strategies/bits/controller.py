@@ -6,16 +6,14 @@ docs/reference/codec.md has them as a table.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, NamedTuple, Self, cast
 
-from flwr.app import ArrayRecord, RecordDict
-from pydantic import ConfigDict, Field, FiniteFloat, TypeAdapter, ValidationError, with_config
+from flwr.app import ArrayRecord
+from pydantic import ConfigDict, Field, FiniteFloat, with_config
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.component import one_line
 from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.arraywise.folding import (
     MOST_FOLDS,
@@ -32,18 +30,16 @@ from flwr_robustcomp.compressors.coding.values import as_tensor
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.exact import can_fold_model
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.strategies.bits.statistics import ArrayStatistics, Trace, Uncompared, UpdateStatistics, split_failed
+from flwr_robustcomp.errors import printable
+from flwr_robustcomp.strategies.bits.statistics import ArrayStatistics, Trace, Uncompared, UpdateStatistics
 from flwr_robustcomp.strategies.replies.checks import common_to_most
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import listed
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.wire.flower import LOG
-from flwr_robustcomp.wire.typed_record import TypedRecord
 
 __all__ = ["BitController", "BitRate", "Observed", "Rise", "Signals", "Step", "reasons_for_two_bits"]
 
-_RECORD = "robustcomp.bits"
 
 _RISE = "The bits rise to 2%s, because %s (docs/reference/codec.md#when-the-server-uses-more-bits)"
 
@@ -125,11 +121,6 @@ class Step(NamedTuple):
     norm: float
     learning_rate: float
     carries_over: bool  # into later rounds
-
-
-class _Stored(TypedRecord):
-    most_folds: _Folds
-    rate: str  # a `BitRate` as JSON
 
 
 @with_config(ConfigDict(ser_json_inf_nan="constants"))
@@ -257,28 +248,6 @@ class BitRate:
             if trace.folds > 1:
                 compressors[name] = two_bits.within(Subspace(trace.folds, trace.phase, by_array=(trace.folds,)))
         return compressors
-
-    def save(self) -> RecordDict:
-        """Return the records for a checkpoint; none unless the run is set below one bit."""
-        if self == BitRate():
-            return RecordDict()
-        stored = replace(self, norms={**self.norms, **dict.fromkeys(self.failed, math.inf)})  # the format has one field
-        text = TypeAdapter(BitRate).dump_json(stored, exclude={"most_folds", "failed"}).decode()
-        return RecordDict({_RECORD: _Stored(most_folds=self.most_folds, rate=text).record()})
-
-    @classmethod
-    def load(cls, records: RecordDict) -> Self:
-        """Return the rate that `save` wrote; `ConfigurationError` for a malformed record."""
-        stored = _Stored.in_checkpoint(records, _RECORD)
-        if stored is None:
-            return cls()
-        try:
-            rate = TypeAdapter(cls).validate_json(stored.rate)
-        except ValidationError as error:
-            why = printable(one_line(error), 300)
-            raise ConfigurationError(f"{_RECORD!r} must be what a checkpoint leaves: {why}") from error
-        norms, failed = split_failed(rate.norms)
-        return replace(rate, most_folds=stored.most_folds, norms=norms, failed=failed)
 
 
 def _undone_share(array: ArrayStatistics) -> float:

@@ -26,7 +26,7 @@ from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason
 
-__all__ = ["ArrayStatistics", "Trace", "Uncompared", "UpdateStatistics", "split_failed"]
+__all__ = ["ArrayStatistics", "Trace", "Uncompared", "UpdateStatistics"]
 
 _MOST_BLOCKS = 4
 _BLOCK_STRIDE = 16

@@ -17,7 +17,7 @@ from flwr_robustcomp.compressors.packing.packing import decompress_spans
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.flower.stateful import tensors_in
+from flwr_robustcomp.strategies.state import Tensors
 
 __all__ = ["MOST_NODES", "SEED_RECORD", "Memory", "checked_memory", "memory_in"]
 
@@ -159,7 +159,7 @@ def memory_in(records: RecordDict, configured: Memory | None, d: int | None = No
         return configured
     if configured is None:
         raise ConfigurationError(f"memory must be set where a checkpoint has {_RECORD!r}, got None")
-    rows = tensors_in(records, _RECORD)
+    rows = Tensors(_RECORD).read(records)
     if not isinstance(records.get(SEED_RECORD), ConfigRecord):
         raise ConfigurationError(f"{SEED_RECORD!r} must be there where {_RECORD!r} is, got none")
     try:

@@ -6,22 +6,17 @@ The mean of the nodes' steps is often below half the spacing of bfloat16 or floa
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Self
 
 import numpy as np
 import torch
-from flwr.app import RecordDict
 from torch import Tensor
 
-from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.coding.values import as_tensor, as_view, bands, narrowed, numpy_dtype, widened
 from flwr_robustcomp.compressors.payload import dtype_name
-from flwr_robustcomp.strategies.flower.stateful import tensors_in
 from flwr_robustcomp.wire.downlink.replica import fingerprint
 
 __all__ = ["Remainders", "label_of", "needs_remainder"]
 
-_RECORD = "robustcomp.remainders"
 
 _DTYPE = "bfloat16"
 """A remainder needs few digits, but would underflow in float16."""
@@ -64,12 +59,3 @@ class Remainders:
             lost = np.where(is_still, widened(rest), total - widened(result))
             rest[:] = narrowed(np.where(np.isfinite(lost), lost, 0), _DTYPE)
         return as_tensor(after), as_tensor(remainder) if remainder.view(np.uint16).any() else None
-
-    def save(self) -> RecordDict:
-        """Return the record for a checkpoint; none without remainders."""
-        return RecordDict({_RECORD: wire.to_arrays(self.by_label)} if self.by_label else {})
-
-    @classmethod
-    def load(cls, records: RecordDict) -> Self:
-        """Return the remainders that `save` wrote; `ConfigurationError` for a malformed record."""
-        return cls(tensors_in(records, _RECORD))

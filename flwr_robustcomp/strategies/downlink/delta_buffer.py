@@ -35,7 +35,7 @@ from flwr_robustcomp.compressors.packing.exact import is_decaying, moving_sums, 
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.kernels.library import each_array
-from flwr_robustcomp.strategies.flower.stateful import arrays_in
+from flwr_robustcomp.strategies.state import Arrays
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.downlink.records import (
     NOTHING,
@@ -456,13 +456,13 @@ class DeltaBuffer:
             return other
         try:
             kept = _Known.read(records.get(_VERSION))
-            other.replica = read_snapshot(arrays_in(records, _REPLICA), kept.version)
-            other._changes = _by_version(arrays_in(records, _CHANGES), kept)
+            other.replica = read_snapshot(_arrays_in(records, _REPLICA), kept.version)
+            other._changes = _by_version(_arrays_in(records, _CHANGES), kept)
         except WireError as error:
             raise ConfigurationError(f"the downlink in a checkpoint must be what a delta buffer saves: {error}") from error
         other._digests = dict(zip(kept.known, kept.digests, strict=True))
         if self.downlink.initial_arrays and _REFERENCES in records:
-            other._references = dict(arrays_in(records, _REFERENCES))
+            other._references = dict(_arrays_in(records, _REFERENCES))
         return other
 
 
@@ -534,3 +534,10 @@ def continues(change: npt.NDArray[np.float64], last_signs: Sequence[int]) -> boo
     if len(last_signs) != len(change):
         return False
     return math.fsum(change * np.array(last_signs) / len(change)) > 0
+
+
+def _arrays_in(records: RecordDict, name: str) -> ArrayRecord:
+    arrays = Arrays(name).read(records)
+    if arrays is None:
+        raise WireError(f"{name!r} is missing")
+    return arrays

@@ -12,10 +12,8 @@ from collections.abc import Collection, Mapping
 from typing import Annotated, NamedTuple
 
 import numpy as np
-from pydantic import BaseModel, ConfigDict, Field, PositiveFloat, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, PositiveFloat
 
-from flwr_robustcomp.component import one_line
-from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence, Move
 
 __all__ = ["RECENT", "Change", "ChangeWatch"]
@@ -85,15 +83,6 @@ class ChangeWatch(BaseModel):
     norms: dict[int, tuple[PositiveFloat, ...]] = {}  # each node's last two; the most recently seen nodes come last
     directions: dict[int, _Direction] = {}
     changes: list[Change] = []
-
-    @classmethod
-    def load(cls, state: object) -> ChangeWatch:
-        """Return the watch that a checkpoint's JSON holds; raise `ConfigurationError` if that is damaged."""
-        try:
-            return cls.model_validate_json(str(state), strict=True)
-        except ValidationError as error:
-            why = printable(one_line(error))
-            raise ConfigurationError(f"the nodes' changes must be as a checkpoint keeps them, got others: {why}") from error
 
     def update(self, round_: int, evidence: Evidence) -> None:
         """Follow a round's fresh replies."""

@@ -7,10 +7,9 @@ import statistics
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import BaseModel, Field
 
-from flwr_robustcomp.component import one_line
-from flwr_robustcomp.errors import ConfigurationError, printable
+from flwr_robustcomp.errors import printable
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.finding import ROOT, Finding, grouped, ranked, table
 from flwr_robustcomp.strategies.monitoring.advice import USE_DEFAULTS, Remedies
@@ -76,19 +75,6 @@ class NodeWatch(BaseModel):
     findings: SymptomTracker = Field(default_factory=SymptomTracker)
     collapse: Incident | None = None  # the latest one
     unproven: float | None = None  # after the first warning on sizes, how far the model has yet to move (`_PROOF`)
-
-    @classmethod
-    def load(cls, state: object) -> NodeWatch:
-        """Rebuild this tracker of filtered nodes from a checkpoint's JSON; None gives an empty one."""
-        try:
-            if state is None:
-                return cls()
-            return cls.model_validate_json(str(state), strict=True)
-        except ValidationError as error:
-            why = printable(one_line(error))
-            raise ConfigurationError(
-                f"the findings and last drops must be as a checkpoint keeps them, got others: {why}"
-            ) from error
 
     def judge(
         self,

@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
-from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, MetricRecord
 from flwr.serverapp.strategy import Result
 
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import isolated_globals
 from flwr_robustcomp.strategies.bits.byte_count import ByteCount
 from flwr_robustcomp.strategies.bits.savings import EARLY, Savings
@@ -20,7 +20,7 @@ from flwr_robustcomp.strategies.monitoring.monitor import Monitor
 from flwr_robustcomp.strategies.monitoring.patience import Patience
 from flwr_robustcomp.strategies.monitoring.steps import growing
 from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
-from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD, Ledger, Standing
+from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.nodes.releases import Releases
 from flwr_robustcomp.strategies.nodes.sampling import Sampling
 from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, harmless
@@ -33,18 +33,9 @@ from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.round_log import only_apps_metrics
 
-__all__ = ["HistoryState", "RunHistory"]
+__all__ = ["RunHistory"]
 
 T = TypeVar("T")
-
-
-class HistoryState(NamedTuple):
-    """The history's part of a checkpoint."""
-
-    monitor: Monitor
-    progress: Progress
-    standings: dict[int, Standing]
-    had_rounds: bool
 
 
 class RunHistory:
@@ -277,28 +268,8 @@ class RunHistory:
 
     # -- checkpoints ---------------------------------------------------------------------------------------------------------
 
-    def save(self) -> RecordDict:
-        """Return the records of the ledger, the monitor and the progress. The count of failed rounds is not saved."""
-        ledger = ConfigRecord({**self.ledger.save(), **self.monitor.save(), "judged": not self.is_new})
-        return RecordDict({LEDGER_RECORD: ledger, **self.progress.save()})
-
-    def load(self, records: RecordDict) -> HistoryState:
-        """Return the state that `save` wrote, or raise `ConfigurationError`."""
-        record = records.get(LEDGER_RECORD)
-        if not isinstance(record, ConfigRecord):
-            raise ConfigurationError(f"{LEDGER_RECORD} must be a ConfigRecord, got {type(record).__name__}")
-        had_rounds = bool(record.get("judged"))
-        return HistoryState(self.monitor.load(record), self.progress.load(records), self.ledger.load(record), had_rounds)
-
-    def resume(self, state: HistoryState) -> None:
-        """Go on from the result of `load`."""
-        self.monitor = state.monitor
-        self.progress.resume(state.progress)
-        self.ledger.standings = state.standings
-        self.patience.proven = state.had_rounds  # a run that has had rounds was judged in its first one
-
     def rewind(self, server_round: int) -> None:
-        """Forget what `resume` leaves of an earlier start of this object: later reports, and what would end the run."""
+        """Forget what a resume leaves of an earlier start of this object: later reports, and what would end the run."""
         self.reports[:] = [report for report in self.reports if report.round_ <= server_round]
         self.monitor.forget_effects()
         self.patience.forget_failures()

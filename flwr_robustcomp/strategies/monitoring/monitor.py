@@ -5,11 +5,8 @@ from __future__ import annotations
 import functools
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
-from flwr.app import ConfigRecord
-
-from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
 from flwr_robustcomp.strategies.monitoring.deviation import DeviationTally
 from flwr_robustcomp.strategies.monitoring.incident import Incident
@@ -17,7 +14,6 @@ from flwr_robustcomp.strategies.monitoring.own_suspects import OwnSuspects
 from flwr_robustcomp.strategies.monitoring.steps import StepWatch, good_by_steps, growing
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
-from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
@@ -141,33 +137,9 @@ class Monitor:
         has_broken_node = any(finding.level == "broken" for report in reports for finding in report.findings)
         LOG.info("%s", tally.line(self.own_suspects, has_broken_node=has_broken_node))
 
-    def save(self) -> ConfigRecord:
-        """Return the findings, and the recent steps and changes, as fields of the checkpoint's `LEDGER_RECORD`."""
-        state = ConfigRecord({"steps": list(self.steps.norms), "stretch": self.steps.gain, "peak": self.evidence.peak})
-        state["changes"] = self.changes.model_dump_json()
-        if not self.is_quiet:
-            state["held-back"] = self.node_watch.model_dump_json()
-        return state
-
-    def load(self, state: ConfigRecord) -> Monitor:
-        """Return a monitor with the fields that `save` wrote, or raise `ConfigurationError`."""
-        norms = state.get("steps")
-        are_norms = isinstance(norms, list) and all(isinstance(norm, float) and norm >= 0 for norm in norms)
-        require(are_norms, f"{LEDGER_RECORD}.steps", type(norms).__name__, "a list of lengths")
+    def blank(self) -> Monitor:
+        """Return a monitor for the same run that has seen no round."""
         other = Monitor(self._nodes)
-        if "held-back" in state:
-            from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
-
-            other.node_watch = NodeWatch.load(state["held-back"])
-        other.changes = ChangeWatch.load(state.get("changes"))
-        other.evidence = Evidence(_level(state, "peak"))
-        other.steps = StepWatch(cast("list[float]", norms), _level(state, "stretch"))
         other.own_suspects = replace(self.own_suspects, momentum=None)
         other.way_back = self.way_back
         return other
-
-
-def _level(state: ConfigRecord, name: str) -> float:
-    value = state.get(name)
-    require(isinstance(value, float) and value >= 0, f"{LEDGER_RECORD}.{name}", value, "a number from 0")
-    return cast("float", value)

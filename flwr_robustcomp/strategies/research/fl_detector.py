@@ -17,9 +17,9 @@ from flwr_robustcomp.filters.rules.consistency import hessian_product, upper_clu
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.flower.stateful import tensors_in
 from flwr_robustcomp.strategies.report import Verdict
 from flwr_robustcomp.strategies.server_step import check_step_size
+from flwr_robustcomp.strategies.state import Tensors
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["FLDetector"]
@@ -144,7 +144,7 @@ class FLDetector(CompressedStrategy):
 
     def restore(self, state: RecordDict) -> None:
         """Resume from a checkpoint made by `state`. An invalid state raises `ConfigurationError` and changes nothing."""
-        scores = tensors_in(state, self.scores_record)
+        scores = Tensors(self.scores_record).read(state)
         for node, last in scores.items():
             is_valid = node.isascii() and node.isdecimal() and last.dim() == 1 and bool((last >= 0).all())
             require(is_valid, repr(self.scores_record), node, "a vector of scores from 0 for each node id")

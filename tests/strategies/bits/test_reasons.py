@@ -1,18 +1,19 @@
 """The reasons for two bits, and what the rate makes of them."""
 
 import dataclasses
-import json
 import math
 
 import numpy as np
 import pytest
 import torch
+from flwr.app import RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import Arraywise, RobustCompressed
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.strategies.bits.controller import BitRate, Signals, reasons_for_two_bits
 from flwr_robustcomp.strategies.round_plan import RoundPlan
+from flwr_robustcomp.strategies.state import Json
 from tests.support.effort import effort
 from tests.support.federation import Federation
 from tests.support.low_rank_training import QUARTER, START, bits, regression
@@ -36,6 +37,12 @@ CAUSES = [
 ]
 
 
+def stored(rate):
+    place, records = Json("bits", "rate"), RecordDict()
+    place.write(records, rate, BitRate)
+    return place.read(records, BitRate)
+
+
 def raised(causes):
     facts = {name: value for cause, _, _ in causes for name, value in cause.items()}
     settings = {field.name: facts.pop(field.name) for field in dataclasses.fields(RoundPlan) if field.name in facts}
@@ -55,22 +62,13 @@ def unfolded(rate, later):
 def test_each_reason_holds_as_long_as_the_manual_says_whatever_else_holds(seed):
     rng = np.random.default_rng(seed)
     causes = CAUSES[seed : seed + 1] or [cause for cause in CAUSES[:-2] if rng.random() < 0.15] + [CAUSES[rng.integers(-2, 0)]]
-    rate = BitRate.load(raised(causes).save())
+    rate = stored(raised(causes))
     for later in (1, 2, 8, 9, 1000):
         assert unfolded(rate, later) == {name for _, arrays, rounds in causes if later <= rounds for name in arrays}
 
 
 def test_without_a_cause_there_is_no_reason():
     assert list(reasons_for_two_bits(AUTO, RoundPlan(ROUND), Signals(grown=3, attackers=3))) == []
-
-
-def test_a_checkpoint_holds_a_failed_node_as_an_infinite_norm():
-    rate = BitRate(norms={7: 0.5}, failed=(8,))
-    (record,) = rate.save().values()
-    stored = json.loads(record["rate"])
-    assert stored["norms"] == {"7": 0.5, "8": math.inf}
-    assert "failed" not in stored
-    assert BitRate.load(rate.save()) == rate
 
 
 def test_nodes_that_failed_before_the_folded_step_are_no_reason():

@@ -8,12 +8,14 @@ from typing import Any
 
 import numpy as np
 import pytest
+from flwr.app import ConfigRecord, RecordDict
 
 from flwr_robustcomp import RoundReport
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import VectorSpread
 from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch
 from flwr_robustcomp.strategies.monitoring.drops import _binomial_tail
+from flwr_robustcomp.strategies.state import Json
 
 NODES = frozenset(range(20))
 seeds = pytest.mark.parametrize("seed", range(5))
@@ -81,7 +83,7 @@ def test_a_watch_goes_on_where_a_checkpoint_left_it(stop: int) -> None:
         watch, found = NodeWatch(), []
         for t in range(30):
             if resume and t == stop:
-                watch = NodeWatch.load(watch.model_dump_json())
+                watch = NodeWatch.model_validate_json(watch.model_dump_json(), strict=True)
             found.append(_judge(watch, NODES - {t % 20}, {t % 20}))
         return found
 
@@ -89,12 +91,11 @@ def test_a_watch_goes_on_where_a_checkpoint_left_it(stop: int) -> None:
     assert sum(one is not None for one in watched(True)) == 1
 
 
-def test_older_checkpoints_hold_none_and_garbled_ones_are_refused() -> None:
-    assert NodeWatch.load(None).drops == []
+def test_garbled_checkpoints_are_refused() -> None:
     garbled: list[Any] = ["", "3", "[]", json.dumps({"drops": [[[1], ["a"]]]}), [1]]
     for state in garbled:
-        with pytest.raises(ConfigurationError, match="last drops must be as a checkpoint keeps them"):
-            NodeWatch.load(state)
+        with pytest.raises(ConfigurationError, match="held-back"):
+            Json("ledger", "held-back").read(RecordDict({"ledger": ConfigRecord({"held-back": state})}), NodeWatch)
 
 
 def test_the_tail_of_a_binomial() -> None:

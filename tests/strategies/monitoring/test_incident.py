@@ -86,7 +86,7 @@ def test_damaged_changes_in_a_checkpoint_are_refused():
 
 
 def test_the_pair_that_release_0_6_stored_for_a_collapse_opens_as_an_incident():
-    from_checkpoint = NodeWatch.load('{"collapse": [3, 5]}')
+    from_checkpoint = NodeWatch.model_validate_json('{"collapse": [3, 5]}')
     assert from_checkpoint.collapse == Incident(good_round=3, latest_round=5)
 
 
