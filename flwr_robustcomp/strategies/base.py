@@ -441,7 +441,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def _seed_in(self, state: RecordDict) -> int | None:
         """Return the checkpoint's random seed, or the current seed if it has none; None if the strategy has no seed."""
-        if self.seed is None:
-            return None
+        if self.seed is None or self.seed_record not in state:
+            return self.seed
         seed: int | None = Entry(self.seed_record, "seed").read(state, Count)
-        return self.seed if seed is None else seed
+        require(seed is not None, f"seed of {self.seed_record!r}", seed, "an integer")
+        return seed

@@ -59,7 +59,8 @@ class Place(ABC):
     def _found(self, records: RecordDict, cls: type[S]) -> S | None:
         record = records.get(self.record)
         if record is not None and not isinstance(record, cls):
-            raise ConfigurationError(f"{self.record!r} must be of the type {cls.__name__}, got {type(record).__name__}")
+            wanted = "an ArrayRecord" if cls is ArrayRecord else "a ConfigRecord"
+            raise ConfigurationError(f"{self.record!r} must be {wanted}, got {type(record).__name__}")
         return record
 
 
@@ -79,7 +80,7 @@ class Entry(Place):
         try:
             return None if stored is None else self._parsed(stored, kind)
         except ValidationError as error:
-            why = printable(one_line(error), 300)
+            why = printable(one_line(error).removeprefix(": "), 300)
             raise ConfigurationError(f"{self.key!r} of {self.record!r} must be as a checkpoint keeps it: {why}") from error
 
     def _dumped(self, value: Any, kind: Any) -> Any:
