@@ -27,6 +27,7 @@ from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompresse
 from flwr_robustcomp.strategies.defence.default import WITNESS, names_in
 from flwr_robustcomp.strategies.flower.by_share import SHARE
 from flwr_robustcomp.strategies.names import spelled_out
+from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.registry import (
     STEPS,
     STRATEGIES,
@@ -34,7 +35,6 @@ from flwr_robustcomp.strategies.registry import (
     find_strategy,
     reported_norm,
 )
-from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 from flwr_robustcomp.wire.downlink import DOWNLINKS, Downlink
 from flwr_robustcomp.wire.flower import LOG
 
@@ -133,8 +133,8 @@ class Settings(ClientSettings):
             )
         with self._isolated(self.strategy):
             strategy = self._build_strategy(options)
-        if isinstance(strategy, PackedStrategy):
-            suspects = strategy.history.monitor.own_suspects
+        if isinstance(server := server_of(strategy), CompressedStrategy):
+            suspects = server.history.monitor.own_suspects
             suspects.has_run_config = True
             if suspects.lossless is not None:
                 suspects.lossless = self._lossless_settings()

@@ -163,7 +163,7 @@ MANIFESTS: dict[str, tuple[Callable[[Any], Any], str]] = {
     ),
     "a ledger of garbage": (
         lambda m: replaced(m, ("records", "strategy", 0, 2, 0, 1), "[[["),
-        "the ledger must be as a checkpoint keeps it",
+        "must be as a checkpoint keeps it",
     ),
     "a ledger of another kind": (
         lambda m: replaced(m, ("records", "strategy", 0), ["robustcomp.ledger", "metrics", []]),

@@ -59,10 +59,9 @@ from flwr_robustcomp.simulations.scenario.setup import (
     make_collusion,
     server_settings,
 )
-from flwr_robustcomp.strategies import OldStrategy, TrustedRoot
+from flwr_robustcomp.strategies import TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import layers_of, start_arguments
 from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS, model_of, request_to
-from flwr_robustcomp.strategies.protected import Facade
 from flwr_robustcomp.strategies.streaming.grid import kind_of
 from flwr_robustcomp.wire.flower import OldApiStrategy
 from flwr_robustcomp.wire.flower.apps import OldServer
@@ -97,7 +96,7 @@ class Session:
     ----------
     stock, plugin : Strategy or None
         The app's own strategy, and the plugin's that replaces it; None until the server loop starts.
-    server : PackedStrategy or None
+    server : CompressedStrategy or None
         The plugin's inner strategy, which exchanges the messages.
     rounds, dimension : int
         The app's number of rounds, and the number of coordinates in its model.
@@ -231,8 +230,7 @@ class Session:
         if self._root is not None:
             self._options["root"] = self._trusted(self._root)
         self.plugin = configured_strategy(stock, self.grid.run_config, **self._options)
-        inner = self.plugin.strategy if isinstance(self.plugin, OldStrategy) else self.plugin
-        self.server = self.plugin.defence if isinstance(self.plugin, Facade) else inner
+        self.server = self.plugin.defence
         self.server.history.hand_over.only_measures = True
         if "seed" not in self.scenario.strategy.params:
             self.server.draw_from(self.scenario.seed)

@@ -17,7 +17,6 @@ from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.clients.node import is_training
-from flwr_robustcomp.configured import optimiser_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.apps.folder import digest, read_manifest
@@ -26,6 +25,7 @@ from flwr_robustcomp.simulations.apps.nodes import Call, MissingNodeConfig, by_k
 from flwr_robustcomp.simulations.apps.session import AppError, Session, Stop
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED, FlowerApp
+from flwr_robustcomp.strategies.flower.builtin import is_optimiser, is_plain
 from flwr_robustcomp.strategies.flower.private import is_private
 from flwr_robustcomp.wire.flower import OldApiStrategy, private_copy
 
@@ -167,7 +167,7 @@ class _Probe(Session):
         self.result = Survey(
             strategy=type(self.stock).__name__,
             old_api=isinstance(self.stock, OldApiStrategy),
-            has_optimiser=optimiser_of(self.stock) is not None,
+            has_optimiser=is_plain(self.stock) and is_optimiser(self.stock),
             rounds=self.rounds,
             dimension=self.dimension,
             sampled=record["kept"],

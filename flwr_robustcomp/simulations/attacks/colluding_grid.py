@@ -23,10 +23,10 @@ from flwr_robustcomp.simulations.attacks.base import AttackerData, Collusion, Se
 from flwr_robustcomp.simulations.attacks.rehearsal import Rehearsal
 from flwr_robustcomp.simulations.attacks.sent import Form, Sent, read_sent, updates_of
 from flwr_robustcomp.simulations.attacks.server_copy import Aggregator
+from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import layers_of
 from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.report import labels_of, node_label
-from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 from flwr_robustcomp.wire.downlink.records import HEADER, RESEND
 from flwr_robustcomp.wire.flower import LOG, wanted_ids
 from flwr_robustcomp.wire.flower.grids import PassingGrid
@@ -156,7 +156,7 @@ class ColludingGrid(PassingGrid):
         self._seed = seed
         self._server, self._data = server, data if attack.needs_oracle else None
         layers: list[Any] = [] if server is None else layers_of(cast("Any", server))
-        if packed := next((layer for layer in map(server_of, layers) if isinstance(layer, PackedStrategy)), None):
+        if packed := next((layer for layer in map(server_of, layers) if isinstance(layer, CompressedStrategy)), None):
             model_of, estimate_of = model_of or packed.downlink_encoder.contents.model_of, estimate_of or packed.estimate_of
         self._packed = packed
         self._norm_order = norm_order or self._trimming(1)[1]

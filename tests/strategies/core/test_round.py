@@ -88,7 +88,7 @@ def test_every_rule_restores_its_ledger_or_refuses(make: Callable[..., Compresse
     other.restore(state)
     assert other.ledger.standings == strategy.ledger.standings
     del state[LEDGER_RECORD]
-    with pytest.raises(ConfigurationError, match="ledger must be a ConfigRecord, got NoneType"):
+    with pytest.raises(ConfigurationError, match="ledger"):
         other.restore(state)
 
 

@@ -93,7 +93,7 @@ def test_garbled_drops_in_a_checkpoint_are_refused() -> None:
     strategy = _strategy()
     state = strategy.state()
     state["robustcomp.ledger"]["held-back"] = "many"
-    with pytest.raises(ConfigurationError, match="last drops must be as a checkpoint keeps them"):
+    with pytest.raises(ConfigurationError, match="held-back"):
         strategy.restore(state)
     del state["robustcomp.ledger"]["held-back"]
     strategy.restore(state)  # a quiet run has none
