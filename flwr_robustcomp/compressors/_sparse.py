@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, ClassVar, Self
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.ops.columns import Reader, as_doubles, entries_reader, entry_dots
@@ -71,7 +70,8 @@ def largest_entries(x: Floats, k: int) -> Places:
         sample = np.abs(x[:: x.size // _SAMPLE])
         share = sample.size * k / x.size
         above = math.ceil(share + 3 * math.sqrt(share)) + 1
-        places = _at_least(x, np.partition(sample, sample.size - above)[sample.size - above])
+        least = np.partition(sample, sample.size - above)[sample.size - above]
+        places = np.flatnonzero(np.abs(x) >= least).astype(np.int64)
         if places.size >= k:
             return places[_largest(np.abs(x[places]), k)]
     return _largest(np.abs(x), k)
@@ -88,16 +88,6 @@ def _largest(magnitude: Floats, k: int) -> Places:
         return above.astype(np.int64)
     equal = np.flatnonzero(magnitude == threshold)[: k - above.size]
     return np.sort(np.concatenate([above, equal])).astype(np.int64)
-
-
-def _at_least(x: Floats, least: np.floating) -> Places:
-    """Return the ascending positions of the entries whose magnitude is at least ``least``."""
-    select = kernels.kernel(f"large_entries_f{8 * x.itemsize}") if x.flags.c_contiguous else None
-    if select is None:
-        return np.flatnonzero(np.abs(x) >= least).astype(np.int64)
-    places, bound = np.empty(x.size, np.int64), np.array([least])  # memory that is not written to costs nothing
-    selected = select(kernels.address(x), x.size, kernels.address(bound), kernels.address(places))
-    return places[:selected].copy()
 
 
 class Sparsified(Compressor):

@@ -14,9 +14,16 @@ import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite
-from flwr_robustcomp.compressors.ops.columns import Columns, Reader, as_doubles, dense_dots, dense_products
+from flwr_robustcomp.compressors.ops.columns import (
+    Columns,
+    Reader,
+    SignCounts,
+    as_doubles,
+    dense_counts,
+    dense_dots,
+    dense_products,
+)
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.ops.signs import SignCounts, dense_counts
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, Payload, dtype_name, working_dtype
 from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import WireError, require

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, ClassVar, cast
 
@@ -12,22 +12,27 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors._rotated import COMFORTABLE, ScaledBlocks
+from flwr_robustcomp.compressors._rotated import ScaledBlocks
 from flwr_robustcomp.compressors.base import Scalars
-from flwr_robustcomp.compressors.coding.bits import check_padding, packed_size, unpack_bits, view_bytes
-from flwr_robustcomp.compressors.coding.values import as_numpy, values_to_bytes
-from flwr_robustcomp.compressors.ops.columns import Columns, Signs
+from flwr_robustcomp.compressors.coding.bits import (
+    check_padding,
+    choose_by_bits,
+    packed_size,
+    set_codes,
+    unpack_bits,
+    view_bytes,
+)
+from flwr_robustcomp.compressors.coding.values import values_to_bytes
+from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
+from flwr_robustcomp.compressors.ops.columns import Columns, Signs, sign_products
 from flwr_robustcomp.compressors.ops.hadamard import (
     MAX_BLOCK,
     block_sizes,
-    block_sums,
-    pack_rotated,
-    set_codes,
-    unpack_rotated,
+    runs_of_blocks,
     unrotate,
 )
 from flwr_robustcomp.compressors.ops.norms import array_norm, magnitudes, squares
-from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots, sign_products
+from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import WireError
@@ -186,7 +191,7 @@ class Drive(ScaledBlocks):
                 continue
             total: Floats = np.zeros(part.stop - part.start, out.numpy().dtype)
             signs = [cast("bytes", bitmap[part.start // 8 : packed_size(part.stop)]) for bitmap in bitmaps]
-            accumulate_block_signs(total, signs, scales[:, blocks], self._sizes(total.size))
+            accumulate_block_signs(total, Bitmaps.of_bytes(signs), scales[:, blocks], self._sizes(total.size))
             if self.rotate:
                 unrotate(total, self.seed, self.round_, first=part.start, out=total)
             out[part] += torch.from_numpy(total)
@@ -211,7 +216,7 @@ class Drive(ScaledBlocks):
             return np.zeros(0)
         bitmaps = [self._codes_of(p) for p in payloads]
         scales = np.stack([self._scales(p) for p in payloads])  # (m, blocks)
-        signs = sign_dots(bitmaps, self._widely_rotated(x), self._sizes(x.numel()))
+        signs = sign_dots(Bitmaps.of_bytes(bitmaps), self._widely_rotated(x), self._sizes(x.numel()))
         return np.asarray((scales * signs).sum(axis=1))
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
@@ -233,28 +238,22 @@ class Drive(ScaledBlocks):
     def _encode_part(self, flat: Tensor, first: int) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.float64]]:
         """Rotate ``flat``, a slice of the update at offset ``first``; return its bit-packed signs and its block scales."""
         sizes = self._sizes(flat.numel())
-        if self.rotate and not self.unbiased_scale:
-            bitmap, sums = pack_rotated(as_numpy(flat), self.seed, self.round_, first=first)
-            scale = np.divide(sums, sizes)
-            # The mean magnitude is at most the peak, and equally shows whether float32 had enough range.
-            if COMFORTABLE[0] < scale.max() < COMFORTABLE[1] or array_norm(as_numpy(flat), math.inf) == 0:
-                return bitmap, scale
         y = self._rotate_in(flat, first)
-        sums = block_sums(magnitudes, y, sizes)
+        sums = _block_sums(magnitudes, y, sizes)
         bitmap = np.packbits(y >= 0, bitorder="little")
         if not self.unbiased_scale:
             return bitmap, np.divide(sums, sizes)
         # ||y||^2 / ||y||_1 as ||y||_1 times the squares of the shares, which cannot overflow.
         shares = y / np.repeat(np.where(sums > 0, sums, 1.0), sizes)
-        return bitmap, np.multiply(sums, block_sums(squares, shares, sizes))
+        return bitmap, np.multiply(sums, _block_sums(squares, shares, sizes))
 
     def _decode_part(self, out: Floats, payload: Payload, first: int, factors: Floats) -> None:
         start = self._scale_size(payload.size, payload.dtype) + first // 8
         bitmap = view_bytes(payload.body, start)[: packed_size(out.size)]
+        signs = np.array([-1, 1], out.dtype)
+        choose_by_bits(out, cast("bytes", bitmap.data), signs if self.rotate else signs * factors)
         if self.rotate:
-            unpack_rotated(out, bitmap, factors, self.seed, self.round_, first=first)
-        else:
-            out[:] = np.where(np.unpackbits(bitmap, count=out.size, bitorder="little"), factors, -factors)
+            unrotate(out, self.seed, self.round_, first=first, factors=factors, out=out)
 
     def _levels(self, payload: Payload) -> Floats:
         signs = self._bits(payload).view(np.int8) * np.int8(2) - np.int8(1)
@@ -281,6 +280,11 @@ class Drive(ScaledBlocks):
     @property
     def _word(self) -> int:
         return self.rotate | self.unbiased_scale << 1
+
+
+def _block_sums(of: Callable[[Floats], npt.NDArray[np.float64]], y: Floats, sizes: Sequence[int]) -> npt.NDArray[np.float64]:
+    """Split y into consecutive blocks of these ``sizes``, and reduce each with ``of``, a row-wise l1 or squared l2 norm."""
+    return np.concatenate([of(y[part].reshape(count, -1)) for _, part, count in runs_of_blocks(sizes, most=len(sizes))])
 
 
 @functools.lru_cache(maxsize=256)

@@ -11,14 +11,13 @@ from typing import TYPE_CHECKING, ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._rotated import PART, ScaledBlocks, scale_blocks
 from flwr_robustcomp.compressors.base import Scalars
-from flwr_robustcomp.compressors.coding.bits import check_padding, look_up, pack_codes, packed_size, view_bytes
+from flwr_robustcomp.compressors.coding.bits import check_padding, look_up, pack_codes, packed_size, set_codes, view_bytes
 from flwr_robustcomp.compressors.coding.values import values_to_bytes
 from flwr_robustcomp.compressors.drive import Drive
-from flwr_robustcomp.compressors.ops.hadamard import block_sizes, runs_of_blocks, set_codes, unrotate
+from flwr_robustcomp.compressors.ops.hadamard import block_sizes, runs_of_blocks, unrotate
 from flwr_robustcomp.compressors.ops.norms import array_norm, wide_magnitudes, wide_squares
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError, require
@@ -147,11 +146,6 @@ class Cells:
         """Quantise a rotated vector, shape (d,); return its codes packed into ceil(d b / 8) bytes, and the block scales."""
         sizes = block_sizes(y.size)
         scales = np.empty(len(sizes))
-        if (kernel := kernels.kernel(f"pack_eden_f{8 * y.itemsize}")) is not None:
-            packed = np.zeros(packed_size(y.size, self.bits), np.uint8)
-            at = kernels.address
-            kernel(at(packed), at(scales), at(y), y.size, at(self._by_place), self._by_place.size, at(self.levels), self.bits)
-            return packed, scales
         codes = np.empty(y.size, np.uint8)
         for first, part, count in runs_of_blocks(sizes):
             rows = y[part].reshape(count, -1).astype(np.float64)
@@ -160,19 +154,12 @@ class Cells:
 
     def unpack(self, out: Floats, packed: Codes) -> None:
         """Decode packed codes into their unscaled levels, and write these to ``out``, shape (d,)."""
-        levels = self.levels.astype(out.dtype)
-        if (kernel := kernels.kernel(f"unpack_eden_f{8 * out.itemsize}")) is not None:
-            kernel(kernels.address(out), kernels.address(packed), out.size, kernels.address(levels), self.bits)
-        else:
-            out[:] = look_up(packed.tobytes(), levels, out.size)
+        out[:] = look_up(packed.tobytes(), self.levels.astype(out.dtype), out.size)
 
     def counts(self, packed: Codes, d: int) -> Counts:
         """Return each block's histogram of codes, shape (blocks, 2**b), for a vector of d coordinates."""
         sizes, width = block_sizes(d), self.levels.size
         histogram = np.empty((len(sizes), width), np.int64)
-        if (kernel := kernels.kernel("count_codes")) is not None:
-            kernel(kernels.address(histogram), kernels.address(packed), d, self.bits)
-            return histogram
         codes = look_up(packed.tobytes(), np.arange(width, dtype=np.uint8), d)
         for first, part, n in runs_of_blocks(sizes):
             places = codes[part].reshape(n, -1) + width * np.arange(n)[:, None]

@@ -21,12 +21,15 @@ from flwr_robustcomp.compressors.arraywise.queries import Quantised, Stack, gram
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers
 from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
 from flwr_robustcomp.compressors.ops.hadamard import unrotate
-from flwr_robustcomp.compressors.ops.signs import sign_dots
+from flwr_robustcomp.compressors.ops.signs import rounded_dots
 from flwr_robustcomp.compressors.payload import Payload
-from flwr_robustcomp.kernels.library import Pinned, address, addresses, kernel
 
-__all__ = ["ImplicitGram", "rough_dots", "rounded_dots"]
+__all__ = [
+    "ImplicitGram",
+    "rough_dots",
+]
 
 _LARGEST_WEIGHT = 1e30
 """A vector that needs a larger weight is left out of the sum, since its entries may be multiplied in float32."""
@@ -169,22 +172,6 @@ def _add_rounded_dots(products: Doubles, quantised: Quantised, rotated: Floats) 
     products += np.bincount(owners, (quantised.plane_scales() * dots).sum(axis=1), len(products))
 
 
-def rounded_dots(bitmaps: Sequence[bytes], x: Floats, sizes: Integers) -> Doubles:
-    """Return `sign_dots` for x rounded to 12 bits in each block, which is several times as fast.
-
-    A rotated block has no outliers, so a cosine changes by about 0.001 / sqrt(d): a thousandth of what chance does.
-    """
-    peaks = np.maximum.reduceat(abs(x), np.cumsum(sizes) - sizes)
-    units = np.maximum(peaks / 2047, np.finfo(x.dtype).tiny)
-    rounded = np.rint(x / np.repeat(units, sizes)).astype(np.int16)
-    dot = kernel("dot_signs_short")
-    if dot is None:
-        return np.asarray(sign_dots(bitmaps, rounded.astype(float), sizes.tolist()) * units)
-    dots = np.empty((len(bitmaps), sizes.size), np.int32)
-    dot(address(dots), addresses(bitmaps), len(bitmaps), address(rounded), address(sizes), sizes.size)
-    return np.asarray(dots * units.astype(float))
-
-
 # -- the Gram matrix of a sample -----------------------------------------------------------------------------------------------
 
 _WORDS = 1024
@@ -228,6 +215,6 @@ def _sample(stack: Stack, numbers: Integers, rng: np.random.Generator) -> Quanti
         if vector.planes.size:  # a block that it lacks gets any words, since its scale is zero
             places = blocks.word_offsets(vector.sent)[owners] + within
             vector.planes.view(_WORD_BYTES).take(places, axis=1, out=sampled, mode="clip")
-    bitmaps = Pinned.of_rows(planes.reshape(-1, owners.size))
+    bitmaps = Bitmaps([*planes.reshape(-1, owners.size).view(np.uint8)])
     sizes = tuple((WORD * counts).tolist())
     return Quantised(np.arange(len(stack)), bitmaps, scales * np.sqrt(words / counts), sizes)

@@ -23,13 +23,15 @@ from flwr_robustcomp.compressors.coding.values import as_numpy, as_view
 from flwr_robustcomp.compressors.ops.columns import (
     Columns,
     Reader,
+    SignCounts,
     Signs,
     aligned,
+    among_zeros,
     decoded_products,
     dense_products,
     entries_reader,
+    sign_products,
 )
-from flwr_robustcomp.compressors.ops.signs import SignCounts, among_zeros, sign_products
 from flwr_robustcomp.compressors.ops.sparse import Entries, sparse_products
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.compressors.sign import L1Sign

@@ -12,8 +12,8 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._sparse import Sparsified, check_sparsity
 from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_finite, values_from_bytes, values_to_bytes
+from flwr_robustcomp.compressors.ops.columns import SignCounts, among_zeros, dense_counts
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.ops.signs import SignCounts, among_zeros, dense_counts
 from flwr_robustcomp.compressors.ops.sparse import Entries
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError, require

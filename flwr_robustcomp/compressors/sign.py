@@ -16,9 +16,19 @@ from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.bits import check_padding, choose_by_bits, pack_bits, packed_size
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, round_to
-from flwr_robustcomp.compressors.ops.columns import Columns, Reader, Signs, aligned, as_doubles
+from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
+from flwr_robustcomp.compressors.ops.columns import (
+    Columns,
+    Reader,
+    SignCounts,
+    Signs,
+    aligned,
+    as_doubles,
+    bitmap_counts,
+    sign_products,
+)
 from flwr_robustcomp.compressors.ops.norms import magnitudes
-from flwr_robustcomp.compressors.ops.signs import SignCounts, accumulate_signs, bitmap_counts, sign_dots, sign_products
+from flwr_robustcomp.compressors.ops.signs import accumulate_signs, sign_dots
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, Payload, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.errors import WireError
 
@@ -94,7 +104,10 @@ class _ScaledSigns(Compressor):
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
         """Return each payload's inner product with x, computed from the sign bits."""
-        return self._scales(payloads) * sign_dots([p.body for p in payloads], as_doubles(x), [x.numel()])[:, 0]
+        if not payloads:
+            return np.zeros(0)
+        bitmaps = Bitmaps.of_bytes([p.body for p in payloads])
+        return self._scales(payloads) * sign_dots(bitmaps, as_doubles(x), [x.numel()])[:, 0]
 
     def compress_rows(self, x: Tensor, rngs: Sequence[np.random.Generator | None]) -> list[Payload]:
         """Compress a batch of k tensors, shape (k, ...), into k payloads in one vectorised pass."""

@@ -17,7 +17,7 @@ from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, padding_is_zero, unpack_bits
 from flwr_robustcomp.compressors.coding.positions import Coding, check_coding, largest_size, read_positions, write_positions
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, round_to
-from flwr_robustcomp.compressors.ops.signs import SignCounts
+from flwr_robustcomp.compressors.ops.columns import SignCounts
 from flwr_robustcomp.compressors.ops.sparse import Entries, sparse_products
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError

@@ -30,9 +30,16 @@ from flwr_robustcomp.compressors.ops.buckets import (
     spread,
     values_size,
 )
-from flwr_robustcomp.compressors.ops.columns import Columns, Reader, Signs
+from flwr_robustcomp.compressors.ops.columns import (
+    Columns,
+    Reader,
+    SignCounts,
+    Signs,
+    bitmap_counts,
+    dense_counts,
+    sign_products,
+)
 from flwr_robustcomp.compressors.ops.norms import array_norm
-from flwr_robustcomp.compressors.ops.signs import SignCounts, bitmap_counts, dense_counts, sign_products
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
 

@@ -18,7 +18,7 @@ from flwr_robustcomp.compressors.coding.nested import nest, nested_compressor, u
 from flwr_robustcomp.compressors.coding.positions import Coding, check_coding, largest_size, read_positions, write_positions
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.identity import Identity
-from flwr_robustcomp.compressors.ops.signs import SignCounts, among_zeros
+from flwr_robustcomp.compressors.ops.columns import SignCounts, among_zeros
 from flwr_robustcomp.compressors.ops.sparse import Entries
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError

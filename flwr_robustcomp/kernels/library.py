@@ -1,8 +1,4 @@
-"""Loading and dispatch of the optional C kernels, and the threads that share their work.
-
-Each kernel has a NumPy fallback with the same summation order, and so the same bits. Callers look kernels up by name:
-``kernel("add_signs_f32")`` returns None if the fallback must be used.
-"""
+"""Loading of the optional C kernels, and the threads that share their work. Only `ops.accelerator` calls the kernels."""
 
 from __future__ import annotations
 
@@ -10,14 +6,13 @@ import ctypes
 import math
 import os
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Thread
 from typing import Any, TypeVar
 
-import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch, torch_is_loaded
@@ -28,9 +23,7 @@ __all__ = [
     "NUMPY",
     "VARIABLE",
     "Kernel",
-    "Pinned",
     "address",
-    "addresses",
     "available",
     "each_array",
     "in_parts",
@@ -52,43 +45,29 @@ VARIABLE = "ROBUSTCOMP_KERNELS"
 
 _TYPES = {"p": ctypes.c_void_p, "n": ctypes.c_size_t, "u": ctypes.c_uint64}
 _ARGUMENTS = {
-    "add_entries": "pppnp",
     "add_folded": "pppnnnnn",
     "add_signs": "pnnpnppn",
     "add_uncut": "pnnppnppppnp",
-    "add_words": "pnnnppppnn",
     "any_in_runs": "ppppn",
     "clipped_planes": "pppppppppnnnppppnnnnnnu",
     "clipped_sum": "pppppppppnnnpn",
     "copy_runs": "pppppnn",
-    "count_codes": "ppnn",
-    "count_levels": "ppnp",
     "dot_planes": "ppppnnnnnu",
     "dot_signs": "pnnpnpp",
     "dot_signs_short": "ppnppn",
     "folded_squares": "ppn",
-    "large_entries": "pnpp",
     "largest": "ppnn",
     "level_squares": "ppnnpn",
     "magnitudes": "pppnn",
     "make_words": "pppnp",
-    "measure_words": "ppnnnnppp",
     "multiply_signs": "pnnppnpppnpn",
-    "pack_blocks": "ppppnu",
-    "pack_eden": "pppnpnpn",
-    "pack_rotated": "pppnnu",
-    "pack_uints": "ppnn",
     "read_gaps": "pnnpnnp",
     "read_words": "pnnppp",
     "rotate": "ppnnu",
-    "round_levels": "ppppppnnn",
     "round_to_bfloat16": "ppn",
     "round_to_planes": "pppnnnn",
     "squares": "pppnn",
-    "unpack_eden": "ppnpn",
     "unpack_planes": "pppnnnnnnu",
-    "unpack_rotated": "pppnnu",
-    "unpack_uints": "ppnnn",
     "unrotate": "pppnnu",
     "wide_magnitudes": "pppnn",
     "wide_squares": "pppnn",
@@ -158,11 +137,9 @@ def using(target: str) -> Iterator[None]:
         _Use.target = before
 
 
-def kernel(name: str) -> Kernel | None:
-    """Return the named C kernel for the active backend, or None if the caller must use its NumPy fallback."""
+def kernel(name: str) -> Kernel:
+    """Return the named C kernel of the active backend, which must not be `NUMPY`."""
     target = _Use.target
-    if target == NUMPY or _LIBRARY is None:
-        return None
     function = _KNOWN.get((name, target))
     if function is None:
         function = getattr(_LIBRARY, f"{name}_{target}")
@@ -179,43 +156,6 @@ def address(array: npt.NDArray[Any]) -> int:
     if flags.writeable:  # in a third of the time
         return ctypes.addressof(_NO_BYTES.from_buffer(array))  # type: ignore[arg-type]
     return int(array.__array_interface__["data"][0])
-
-
-class Pinned(Sequence[bytes]):
-    """Byte strings of one ``size`` that kernels read in place, given by their ``addresses``. ``owner`` keeps them alive."""
-
-    def __init__(self, addresses: npt.NDArray[np.uintp], size: int, owner: object) -> None:
-        self.addresses = addresses
-        self._size = size
-        self._owner = owner
-
-    @classmethod
-    def of_rows(cls, rows: npt.NDArray[Any]) -> Pinned:
-        """Return the rows of a contiguous matrix."""
-        size = rows.shape[1] * rows.itemsize
-        return cls(address(rows) + size * np.arange(len(rows), dtype=np.uintp), size, rows)
-
-    def __len__(self) -> int:
-        return len(self.addresses)
-
-    def __getitem__(self, index: Any) -> Any:
-        """Return a copy of a string, or for a slice the strings in place."""
-        if isinstance(index, slice):
-            return Pinned(self.addresses[index].copy(), self._size, self._owner)
-        return ctypes.string_at(int(self.addresses[index]), self._size)
-
-
-def addresses(bodies: Sequence[bytes]) -> ctypes.Array[ctypes.c_char_p]:
-    """Return a C array of pointers to the byte strings, without copying; the caller must keep them alive."""
-    pointers = ctypes.c_char_p * len(bodies)
-    if isinstance(bodies, Pinned):
-        return pointers.from_buffer(bodies.addresses)  # type: ignore[arg-type]
-    return pointers(*map(_pointer, bodies))
-
-
-def _pointer(body: bytes) -> ctypes.c_char_p:
-    """Return a C pointer to a bytes object, or to a memoryview of a memory-mapped file."""
-    return ctypes.c_char_p(body if type(body) is bytes else address(np.asarray(body)))
 
 
 def _threads() -> int:

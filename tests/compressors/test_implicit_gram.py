@@ -6,9 +6,10 @@ import torch
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.implicit_gram import ImplicitGram, rough_dots, rounded_dots
+from flwr_robustcomp.compressors.implicit_gram import ImplicitGram, rough_dots
+from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.ops.signs import sign_dots
+from flwr_robustcomp.compressors.ops.signs import rounded_dots, sign_dots
 from flwr_robustcomp.compressors.packing import Packing
 from tests.support.effort import effort
 
@@ -17,7 +18,7 @@ from tests.support.effort import effort
 def test_every_kernel_gives_the_same_rounded_dots(kind):
     rng, sizes = np.random.default_rng(0), np.array([4096, 4096, 1024, 128, 64])
     x = np.float32({"normal": rng.normal(size=9408), "ones": 1, "minus ones": -1, "zeros": 0}[kind] * np.ones(9408))
-    bitmaps = [b"\xff" * 1176, bytes(1176), *(rng.bytes(1176) for _ in range(260))]  # two batches
+    bitmaps = Bitmaps.of_bytes([b"\xff" * 1176, bytes(1176), *(rng.bytes(1176) for _ in range(260))])  # two batches
     results = []
     for target in kernels.available():
         with kernels.using(target):

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors import _sparse as selection
 from flwr_robustcomp.compressors._sparse import largest_entries
 
@@ -39,7 +38,4 @@ def test_long_vectors_whatever_their_sample_says(kind: str, dtype: type[np.float
     elif kind == "few values":
         x = np.round(x)
     for k in (1, 300, d // 8):
-        wanted = sorted_out(x, k)
-        for target in kernels.available():
-            with kernels.using(target):
-                assert largest_entries(x, k).tolist() == wanted, (target, k)
+        assert largest_entries(x, k).tolist() == sorted_out(x, k), k

@@ -5,16 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import weakref
 from pathlib import Path
 from threading import current_thread
 
-import numpy as np
 import pytest
 import torch
 
 from flwr_robustcomp import ConfigurationError, kernels
-from flwr_robustcomp.compressors.ops.sparse import accumulate_entries
 from flwr_robustcomp.kernels import build, library
 
 
@@ -22,7 +19,6 @@ def test_numpy_always_can() -> None:
     assert kernels.available()[-1] == kernels.NUMPY
     with kernels.using(kernels.NUMPY):
         assert kernels.in_use() == kernels.NUMPY
-        assert kernels.kernel("add_signs_f32") is None
 
 
 def test_a_target_that_is_not_there_is_refused() -> None:
@@ -73,16 +69,6 @@ def test_parts_cover_every_coordinate_once(size: int, threads: int, monkeypatch:
 
     kernels.in_parts(work, size, steps=1 << 40)
     assert seen == [1] * size
-
-
-def test_a_sparse_sum_keeps_its_arrays_alive_while_the_kernel_reads_them(monkeypatch):
-    alive = []
-    monkeypatch.setattr(kernels, "address", weakref.ref)
-    monkeypatch.setattr(
-        kernels, "kernel", lambda name: lambda *args: alive.extend(a() is not None for a in args if callable(a))
-    )
-    accumulate_entries(torch.zeros(4), [(np.array([1]), np.array([2.0]))], [0.5])
-    assert alive == [True] * 4
 
 
 @pytest.mark.parametrize("threads", [1, 2, 3])

@@ -11,14 +11,17 @@ from tests.releases.conftest import PEERS, V2_TRIAL, sample_since, unpack
 ROUNDING = {"rel": 1e-4, "abs": 1e-4}
 """Single precision, summed in another order."""
 
-WITHOUT_DEFAULT_STAGES = ("robust-compressed", "norm-threshold", "decompressed")
-"""Other runs of the releases before 0.10.0 go on with other stages or another compressor."""
+WITH_DRIVE = ("robust-compressed", "norm-threshold", "decompressed")
+"""These have no default stages. They leave the frozen array out as 0.2.0 did, while later releases rotated it and masked it.
+
+Other runs of the releases before 0.10.0 go on with other stages or another compressor.
+"""
 
 
 @pytest.fixture(scope="module", params=sample_since(V2_TRIAL))
 def release(request, tmp_path_factory):
     unpack(request.param, "entries", folder := tmp_path_factory.mktemp(request.param))
-    return folder, json.loads((folder / "entries.json").read_text()), request.param in PEERS
+    return folder, json.loads((folder / "entries.json").read_text()), request.param
 
 
 def noted(release, name, file=""):
@@ -36,5 +39,5 @@ def test_a_checkpoint_ends_where_its_run_would_have_even_if_it_stops_again(relea
         strategy = entries.build(name, entries.SMALL)
         model = entries.run(name, Checkpointed(strategy, release[0] / name), entries.SMALL, rounds)
     assert [report.round_ for report in strategy.reports if not report.skipped] == [entries.ROUNDS]
-    if release[2] or name in WITHOUT_DEFAULT_STAGES:
+    if release[2] in ([V2_TRIAL] if name in WITH_DRIVE else PEERS):
         assert model == pytest.approx(expected["small"], **ROUNDING)

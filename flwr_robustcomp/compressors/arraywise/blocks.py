@@ -11,8 +11,9 @@ from itertools import accumulate, pairwise
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp.compressors.coding.masks import Integers, Mask, Runs, Segments
+from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes
+from flwr_robustcomp.compressors.ops.runs import Runs, any_in_runs
 
 __all__ = ["SMALL_ARRAY", "WORD", "Blocks", "Piece", "blocks_of"]
 
@@ -58,6 +59,32 @@ class Piece:
         return int(self.blocks.start) * MAX_BLOCK
 
 
+@dataclass(frozen=True)
+class Rows:
+    """The n rows of concatenated arrays.
+
+    Attributes
+    ----------
+    edges : numpy.ndarray, shape (n + 1,)
+        The first coordinate of each row, then d.
+    lengths : numpy.ndarray, shape (n,)
+        The entries of each row.
+    firsts : numpy.ndarray, shape (arrays,)
+        The first row of each array.
+    """
+
+    edges: Integers
+    lengths: Integers
+    firsts: Integers
+
+    def __len__(self) -> int:
+        return self.lengths.size
+
+    def touched(self, x: Floats) -> Mask:
+        """Return the mask of the rows in which a contiguous vector has an entry that is not zero."""
+        return any_in_runs(x, self.edges[:-1], self.lengths)
+
+
 class Blocks:
     """Partition of concatenated, non-empty arrays into rotation blocks. No block spans two arrays.
 
@@ -67,7 +94,7 @@ class Blocks:
         The first coordinate of each array, then d.
     bodies, tails : Runs
         For each array, the coordinates covered by blocks, and the remainder, which is sent exactly. A small array is all tail.
-    rows : Segments
+    rows : Rows
         The rows along each array's first dimension. A vector or a small array is one row.
     pieces : list of Piece
         The runs of blocks that are processed at a time. Together they cover the bodies.
@@ -87,8 +114,7 @@ class Blocks:
 
         rows = np.where(in_blocks, [shape[0] if len(shape) > 1 else 1 for shape in shapes], 1)
         widths = np.repeat(counts // rows, rows)
-        owners = np.repeat(np.arange(len(shapes)), rows)
-        self.rows = Segments(np.append(0, np.cumsum(widths)), widths, owners, np.cumsum(rows) - rows)
+        self.rows = Rows(np.append(0, np.cumsum(widths)), widths, np.cumsum(rows) - rows)
 
         self.pieces: list[Piece] = []
         table: list[tuple[int, int]] = []

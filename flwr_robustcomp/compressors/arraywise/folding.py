@@ -18,7 +18,6 @@ beside its weights, and folds far. A new head is made of its own steps, and hard
 
 from __future__ import annotations
 
-import enum
 import functools
 import math
 from collections.abc import Collection, Iterator, Sequence
@@ -29,12 +28,11 @@ from typing import NamedTuple, Self
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY, WORD, blocks_of
+from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY, blocks_of
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers
+from flwr_robustcomp.compressors.ops.folding import StripSigns, Way, add_strips
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.compressors.ops.norms import array_norm
-from flwr_robustcomp.randomness import random_signs, signs_seed
 
 __all__ = [
     "FEWEST_FOLDS",
@@ -79,7 +77,6 @@ _FEWEST_ENTRIES = 2 * SMALL_ARRAY
 _LEAST_CARRIED = 1 / 3
 """Of its squared norm, a vector keeps about half or more in the next round's subspace, unless the folds have changed."""
 
-_SIGNS_AT_ONCE = 1 << 22
 
 _FIRST_DRAW = 2**32
 """The signs are drawn as those of rounds from this one on, so they are independent of every rotation."""
@@ -95,14 +92,6 @@ class Subspace(NamedTuple):
     phase: int = 0  # each step of it renews one sign in `LIFETIME`
     unfolded: tuple[int, ...] = ()  # the ascending indices of the arrays that could fold, but travel exactly
     by_array: tuple[int, ...] = ()  # k, the strips of each array's rows
-
-
-class _Way(enum.IntEnum):
-    """What `Folding._add` does. The numbers are those of kernels/rotation.c."""
-
-    FOLD = 0  # add the signed strips of an array to the folded one, from the first strip on
-    ADD_UNFOLDED = 1  # add the folded array to each strip, with its signs
-    WRITE_UNFOLDED = 2  # the same, as if the array held zeros
 
 
 class _Rows(NamedTuple):
@@ -215,7 +204,7 @@ class Folding:
                 if rows is None:
                     folded[:] = entries
                     continue
-                self._add(entries, folded, rows, _Way.FOLD)
+                self._add(entries, folded, rows, Way.FOLD)
                 matrix = folded.reshape(rows.number, -1)
                 if array in unbiased:
                     matrix *= rows.roots(y.dtype)
@@ -239,17 +228,17 @@ class Folding:
 
     def add_unfolded_array(self, out: Floats, folded: Floats, array: int) -> None:
         """Like `add_unfolded`, for the array at this index alone."""
-        self._unfold_array(out, folded, array, _Way.ADD_UNFOLDED)
+        self._unfold_array(out, folded, array, Way.ADD_UNFOLDED)
 
     def write_unfolded_array(self, out: Floats, folded: Floats, array: int) -> None:
         """Like `add_unfolded_array` to zeros, which ``out`` need not hold."""
-        self._unfold_array(out, folded, array, _Way.WRITE_UNFOLDED)
+        self._unfold_array(out, folded, array, Way.WRITE_UNFOLDED)
 
     @np.errstate(over="ignore", invalid="ignore")  # a strategy refuses a step that is not finite
-    def _unfold_array(self, out: Floats, folded: Floats, array: int, way: _Way) -> None:
+    def _unfold_array(self, out: Floats, folded: Floats, array: int, way: Way) -> None:
         rows = self._rows.get(array)
         if rows is None:
-            np.add(out if way is _Way.ADD_UNFOLDED else 0, folded, out=out)
+            np.add(out if way is Way.ADD_UNFOLDED else 0, folded, out=out)
         else:
             self._add(out, folded.reshape(rows.number, -1) / rows.roots(out.dtype), rows, way)
 
@@ -263,7 +252,7 @@ class Folding:
         factors = 1 / rows.roots(np.dtype(np.float32))[folded_column]
         for band in np.split(np.arange(len(places)), 1 + np.flatnonzero(np.diff(places) > MAX_BLOCK)):
             band_rows = row[band]
-            signs = self._signs(rows, range(band_rows[0], band_rows[-1] + 1))
+            signs = self._signs(rows).of_rows(range(band_rows[0], band_rows[-1] + 1), rows.width, rows.folded_width)
             factors[band] *= signs[strip[band], band_rows - band_rows[0], folded_column[band]]
         return row * rows.folded_width + folded_column, factors
 
@@ -299,54 +288,13 @@ class Folding:
         folded = pairwise(blocks_of(self.folded_shapes).edges.tolist())
         return ((array, x[slice(*in_x)], y[slice(*in_y)]) for array, (in_x, in_y) in enumerate(zip(whole, folded, strict=True)))
 
-    def _flips(self) -> list[int]:
-        """For each turn, a bit for each strip whose random signs are flipped.
-
-        A run of 64 folded columns has the turn (row + run) % `LIFETIME`.
-        """
+    def _signs(self, rows: _Rows) -> StripSigns:
         renewals = [(self.subspace.phase + turn) // LIFETIME for turn in range(LIFETIME)]
-        return [_walsh_function(renewal % MOST_FOLDS) for renewal in renewals]
+        return StripSigns(self.seed, rows.draw, [_walsh_function(renewal % MOST_FOLDS) for renewal in renewals])
 
-    def _add(self, x: Floats, y: Floats, rows: _Rows, way: _Way) -> None:
+    def _add(self, x: Floats, y: Floats, rows: _Rows, way: Way) -> None:
         """Fold an array x into y, or unfold y into x."""
-        matrix = x.reshape(rows.number, rows.width)
-        folded = y.reshape(rows.number, rows.folded_width)
-        kernel = kernels.kernel(f"add_folded_f{8 * x.itemsize}")
-        if kernel is not None:
-            seed = signs_seed(self.seed, rows.draw)
-            draws = np.array([(seed, flips) for flips in self._flips()], np.uint64)
-            sides = (rows.number, rows.width, rows.folded_width)
-            kernel(*map(kernels.address, (matrix, folded, draws)), LIFETIME, *sides, way)
-            return
-        if way is _Way.WRITE_UNFOLDED:
-            matrix.fill(0)
-        starts = range(0, rows.width, rows.folded_width)
-        rows_at_once = math.ceil(_SIGNS_AT_ONCE / (rows.width + WORD * rows.strips))
-        for first in range(0, rows.number, rows_at_once):
-            batch = slice(first, first + rows_at_once)
-            for start, signs in zip(starts, self._signs(rows, range(rows.number)[batch]), strict=True):
-                strip = matrix[batch, start : start + rows.folded_width]
-                reached = slice(strip.shape[1])
-                if way is _Way.FOLD:
-                    folded[batch, reached] += signs[:, reached] * strip
-                else:
-                    strip += signs[:, reached] * folded[batch, reached]
-
-    def _signs(self, rows: _Rows, batch: range) -> npt.NDArray[np.int8]:
-        """Return the signs of some consecutive rows, shape (strips, rows, folded columns padded to whole runs)."""
-        strips = rows.strips
-        runs = math.ceil(rows.folded_width / WORD)
-        shape = (len(batch), strips, runs, WORD)
-        offset = batch.start * strips * runs * WORD
-        turns = np.add.outer(np.array(batch), np.arange(runs)) % LIFETIME
-        signs = np.empty(shape, np.int8)
-        drawn = random_signs(self.seed, rows.draw, math.prod(shape), first=offset).reshape(shape)
-        flips_by_turn = self._flips()
-        for flips in set(flips_by_turn):
-            factors = np.array([-1 if flips >> strip & 1 else 1 for strip in range(strips)], np.int8)
-            is_in_turn = np.array([each == flips for each in flips_by_turn])[turns]
-            np.copyto(signs, drawn * factors[:, None, None], where=is_in_turn[:, None, :, None])
-        return signs.reshape(len(batch), strips, -1).swapaxes(0, 1)
+        add_strips(x.reshape(rows.number, rows.width), y.reshape(rows.number, rows.folded_width), self._signs(rows), way)
 
 
 @functools.cache

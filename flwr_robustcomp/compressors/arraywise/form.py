@@ -1,8 +1,4 @@
-"""The encoding of `Arraywise` on NumPy arrays: its quantiser, and the wire format that it writes and parses.
-
-The quantiser is uniform, and its 2^b levels are sums of signs: q = s_0 + 2 s_1 + ... + 2^(b-1) s_(b-1). Each s_k is stored as
-a bitmap, a *plane*. So the kernels for packed signs also give sums and inner products of several bits. At two bits, uniform
-levels have 1 % more error than Lloyd-Max levels. All arithmetic gives the same bits on every processor.
+"""The encoding of `Arraywise` on NumPy arrays: which rows and blocks it sends, and the bytes that it writes and parses.
 
 A payload's body has these fields:
 
@@ -15,7 +11,6 @@ subspace comes first. docs/reference/wire-format.md has the details.
 from __future__ import annotations
 
 import functools
-import itertools
 import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
@@ -24,13 +19,14 @@ from typing import Any, cast
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece, blocks_of
 from flwr_robustcomp.compressors.arraywise.folding import MOST_FOLDS, Folding, Subspace
 from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask, read_mask, write_mask
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes, rotate, runs_of_blocks
-from flwr_robustcomp.compressors.ops.norms import array_norm, magnitudes, squares, total, wide_squares
+from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, rotate
+from flwr_robustcomp.compressors.ops.norms import array_norm, total, wide_squares
+from flwr_robustcomp.compressors.ops.planes import STEPS, encode, level_norms
 from flwr_robustcomp.errors import WireError, require
 
 __all__ = [
@@ -42,110 +38,26 @@ __all__ = [
     "Planes",
     "exact_numbers",
     "is_folded",
-    "level_norms",
-    "quantise",
     "read_subspace",
     "subspace_size",
-    "worst_error",
 ]
 
-# -- the quantiser -------------------------------------------------------------------------------------------------------------
 
 Planes = npt.NDArray[np.uint64]
 """The bit planes of a vector quantised to b bits, one packed bitmap per bit: shape (b, coordinates / 64)."""
 
 
-STEPS = {1: 1.5958, 2: 0.9957, 3: 0.5860, 4: 0.3352}
-"""Uniform quantiser step that minimises the squared error of a standard normal variable, by bit width (Max 1960)."""
-
-_MAX_GAIN = 1.75
-"""A quantised block's scale is at most this many times the scale that minimises its error.
-
-At one bit, not shrinking the update takes a factor of pi/2. With a factor of 2, the compressor would not be a contraction.
-"""
-
-_NEGLIGIBLE = 1e-35
-"""A block is sent as zero if its root mean square is below this, since normalising it could overflow float32."""
-
-
-def quantise(y: Floats, bits: int, *, least_error: bool, sizes: Sequence[int] = ()) -> tuple[Planes, Doubles]:
-    """Quantise a rotated vector y to levels q, overwriting y. Return q as one bitmap per bit, and each block's norm ||c q||.
-
-    The default scale c = ||y||^2 / <y, q> gives <c q, y> = ||y||^2, so the update is not shrunk (Vargaftik et al. 2022). With
-    ``least_error``, c = <y, q> / ||q||^2. The blocks have these ``sizes``, by default those of one array.
-    """
-    sizes = sizes or block_sizes(y.size)
-    lengths, planes = np.array(sizes, np.int64), np.empty((bits, y.size // WORD), np.uint64)
-    runs = [(first, part, y[part].reshape(count, -1)) for first, part, count in runs_of_blocks(sizes, most=len(sizes))]
-    energies = np.concatenate([squares(rows) for _, _, rows in runs])
-    spread = np.sqrt(energies / lengths)
-    factors = (1 / (STEPS[bits] * np.maximum(spread, _NEGLIGIBLE))).astype(y.dtype)
-    for first, part, rows in runs:
-        _round(planes[:, part.start // WORD : part.stop // WORD], rows, factors[first : first + len(rows)])
-    products = 2 * np.concatenate([magnitudes(rows) for _, _, rows in runs]) * (spread > _NEGLIGIBLE)
-    if np.count_nonzero(products) < products.size:
-        planes[:, np.repeat(products == 0, lengths // WORD)] = 0
-    projections = products / level_norms(planes, lengths)
-    if least_error:
-        return planes, projections
-    return planes, np.minimum(energies / np.where(products > 0, projections, 1.0), _MAX_GAIN * projections)
-
-
 def _quantise_by_size(y: Floats, bits: int, sizes: list[int], *, least_error: bool) -> tuple[Planes, Doubles]:
-    """Like `quantise`, whose time grows with each change of the block size. So the blocks are sorted for it."""
+    """Like `planes.encode`, whose time grows with each change of the block size. So the blocks are sorted for it."""
     descending = sorted(sizes, reverse=True)
     if sizes == descending:
-        return quantise(y, bits, least_error=least_error, sizes=sizes)
+        planes, norms = encode(y, sizes, bits, least_error=least_error)
+        return planes.view(np.uint64), norms
     lengths = np.array(sizes)
     blocks, words = (np.argsort(-keys, kind="stable") for keys in (lengths, lengths.repeat(lengths // WORD)))
-    planes, norms = quantise(y.reshape(-1, WORD)[words].ravel(), bits, least_error=least_error, sizes=descending)
-    return planes.take(words.argsort(), axis=1), norms[blocks.argsort()]
+    planes, norms = encode(y.reshape(-1, WORD)[words].ravel(), descending, bits, least_error=least_error)
+    return planes.view(np.uint64).take(words.argsort(), axis=1), norms[blocks.argsort()]
 
-
-def _round(planes: Planes, rows: Floats, factors: Floats) -> None:
-    """Round each block in ``rows``, times its factor, to odd integer levels q, and store q in ``planes``, a bitmap per bit.
-
-    ``rows`` is multiplied by q / 2 in place, from which the caller gets each block's inner product with its levels.
-    """
-    if (kernel := kernels.kernel(f"round_to_planes_f{8 * rows.itemsize}")) is not None:
-        kernel(*map(kernels.address, (planes[0], rows, factors)), *rows.shape, len(planes), planes.strides[0] // 8)
-        return
-    half = 2 ** (len(planes) - 1)
-    cells = np.clip(np.floor(rows * factors[:, None]), -half, half - 1)
-    codes = cells.astype(np.int8) + half
-    for k, plane in enumerate(planes):
-        plane[:] = np.packbits(codes & (1 << k), bitorder="little").view(np.uint64)
-    rows *= cells + 0.5
-
-
-def level_norms(planes: Planes, sizes: Integers) -> Doubles:
-    """Return the l2 norm of each block's integer levels. ``planes`` holds one bitmap per bit, ``sizes`` the block sizes."""
-    kernel = kernels.kernel("level_squares")
-    if kernel is not None:
-        sums = np.empty(sizes.size)
-        kernel(kernels.address(sums), kernels.address(planes), *planes.shape, kernels.address(sizes), sizes.size)
-        return np.sqrt(sums)
-    starts = (np.cumsum(sizes) - sizes) // WORD
-    total = sizes * (2 ** len(planes) - 1) ** 2
-    for j, k in itertools.combinations(range(len(planes)), 2):
-        distances = np.add.reduceat(np.bitwise_count(planes[j] ^ planes[k]), starts, dtype=np.uint16)
-        total -= distances.astype(np.int64) << (j + k + 2)
-    return np.asarray(np.sqrt(total))
-
-
-def worst_error(bits: int) -> float:
-    """Return an upper bound on any vector's relative squared quantisation error, in expectation over the rotation.
-
-    Let e be the error at the best block scale. At up to G = `_MAX_GAIN` times that scale, the error is at most G e. For one bit
-    E[e] <= 1/2, as for `Drive`. Otherwise let z be a rotated entry of variance 1, q its level, D the step and L the top level.
-    Then (z - q)^2 <= D^2 / 4 + z^4 / (16 L^2), and a Rademacher sum has E[z^4] <= 3.
-    """
-    step = STEPS[bits]
-    top = step * (2**bits - 1) / 2
-    return float(_MAX_GAIN * min(0.5, step**2 / 4 + 3 / (16 * top**2)))
-
-
-# -- the wire format -----------------------------------------------------------------------------------------------------------
 
 FOLDED_MARK = 255
 """The mark in a folded payload's header, in the place of its bits."""
@@ -196,14 +108,20 @@ class Coded:
         start = piece.coordinates.start - self.blocks.edges[piece.array]
         return body[start : start + piece.size]
 
-    def planes_of(self, piece: Piece) -> Planes:
-        """Return the bitmaps of all blocks of a piece, shape (bits, its words), with zeros for those that are not quantised."""
+    def planes_of(self, piece: Piece) -> Bitmaps:
+        """Return the planes of all blocks of a piece, with zeros for those that are not quantised."""
         start, stop = self.piece_offsets[piece.number : piece.number + 2].tolist()
         if stop - start == piece.size // WORD:
-            return self.planes[:, start:stop]
-        planes = np.zeros((len(self.planes), piece.size // WORD), np.uint64)
-        self.copy_planes(planes, piece)
-        return planes
+            planes = self.planes[:, start:stop]
+        else:
+            planes = np.zeros((len(self.planes), piece.size // WORD), np.uint64)
+            self.copy_planes(planes, piece)
+        return Bitmaps([*planes.view(np.uint8)])
+
+    @functools.cached_property
+    def plane_bytes(self) -> npt.NDArray[np.uint8]:
+        """The `planes` end to end."""
+        return self.planes.reshape(-1).view(np.uint8)
 
     def copy_planes(self, out: Planes, piece: Piece) -> None:
         """Copy the bitmaps of the quantised blocks of a piece to their places in ``out``, shape (bits, the piece's words)."""
@@ -223,11 +141,6 @@ class Coded:
         return [*map(array_norm, self.exact.values())]
 
     @functools.cached_property
-    def address(self) -> int:
-        """The address of `planes`, which is slow to look up for a read-only array."""
-        return kernels.address(self.planes)
-
-    @functools.cached_property
     def piece_offsets(self) -> Integers:
         """The word of the bitmaps at which each piece begins, then their length."""
         return self.blocks.whole_offsets if self.norms.size == self.sent.size else self.blocks.piece_offsets(self.sent)
@@ -236,7 +149,7 @@ class Coded:
     def scales(self) -> Doubles:
         """The factor on each block's levels, shape (blocks,); zero for a block that is not quantised."""
         scales = np.zeros(self.sent.size)
-        scales[self.sent] = self.norms / level_norms(self.planes, self.blocks.sizes[self.sent])
+        scales[self.sent] = self.norms / level_norms(self.planes.view(np.uint8), self.blocks.sizes[self.sent])
         return scales
 
 

@@ -1,6 +1,6 @@
 """Decoding, sums, norms and inner products of parsed `Arraywise` payloads, one piece of an array at a time.
 
-A `Stack` holds a round's payloads as tables, which kernels read without a Python call per update. The queries work on it, and
+A `Stack` holds a round's payloads as tables, which `ops` reads without a Python call per update. The queries work on it, and
 decode no whole vector unless they return one.
 """
 
@@ -15,25 +15,23 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
-from flwr_robustcomp.compressors.coding.bits import bitmap_rows
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask
-from flwr_robustcomp.compressors.ops.clipping import PackedBlocks
-from flwr_robustcomp.compressors.ops.columns import Signs, dense_dots, scale_of
+from flwr_robustcomp.compressors.ops import planes
+from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
+from flwr_robustcomp.compressors.ops.columns import Signs, dense_dots, scale_of, sign_products
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, unrotate
 from flwr_robustcomp.compressors.ops.norms import wide_squares
-from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots, sign_products
-from flwr_robustcomp.kernels.library import Pinned
-from flwr_robustcomp.randomness import signs_seed
+from flwr_robustcomp.compressors.ops.planes import PackedBlocks
+from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots
+from flwr_robustcomp.compressors.ops.signs import gram as sign_gram
 
 __all__ = [
     "FoldedSum",
     "Products",
     "Quantised",
     "Stack",
-    "Unpacker",
     "Witnesses",
     "accumulate",
     "array_norms",
@@ -52,8 +50,9 @@ __all__ = [
 _ENTRIES = 1 << 18
 """Inner products that need decoding take about so many entries at a time."""
 
-_GAIN = 64.0
-"""The root of `MAX_BLOCK`. A full block's levels, rotated back, are integers over this."""
+
+_MOST_ROUNDED_BITS = 3
+"""With more planes, rounding the witnesses saves no time."""
 
 _ROUNDED_NORM = 32_000
 """A witness is rounded to integers of about this norm. They fit 16 bits, and their products with a block fit 32."""
@@ -76,6 +75,25 @@ class Witnesses:
         """Return the products with dense rows, shape (m, n)."""
         return Products((rows @ self.values.T).astype(np.float64), np.vecdot(rows, rows).astype(np.float64))
 
+    def packed_products(self, packed: PackedBlocks, start: int) -> Products:
+        """Return the products with m packed vectors from an offset on. For a full block, the witnesses are `rounded`."""
+        w, n = self.values.shape
+        if n == MAX_BLOCK and packed.bits <= _MOST_ROUNDED_BITS:
+            integers, units = self.rounded
+            dots, squares = planes.integer_products(integers, packed, start)
+            scales = packed.scales[:, start // MAX_BLOCK].astype(np.float64) / planes.GAIN
+            return Products(dots[:, : units.size] * np.outer(scales, units), squares * scales**2)
+        m = len(packed.scales)
+        products = Products(np.empty((m, w)), np.empty(m))
+        step = max(1, _ENTRIES // n)
+        buffer = np.empty((min(step, m), n), packed.scales.dtype)
+        for first in range(0, m, step):
+            batch = slice(first, first + step)
+            rows = buffer[: m - first]
+            planes.decode(rows, packed.batch(first, first + step), start)
+            products.dots[batch], products.squares[batch] = self.products(rows)
+        return products
+
     @functools.cached_property
     def rounded(self) -> tuple[npt.NDArray[np.int16], Doubles]:
         """The values in integers, padded to an even number of rows, and each row's unit. That moves a cosine by about 1e-5."""
@@ -96,7 +114,7 @@ class Quantised:
     ----------
     rows : numpy.ndarray, shape (k,)
         The vectors' indices in their `Stack`.
-    bitmaps : Pinned
+    bitmaps : Bitmaps
         The k b planes, by vector and then by bit.
     scales : numpy.ndarray, shape (k, blocks)
         The factor on each block's levels.
@@ -105,7 +123,7 @@ class Quantised:
     """
 
     rows: Integers
-    bitmaps: Pinned
+    bitmaps: Bitmaps
     scales: Doubles
     sizes: tuple[int, ...]
 
@@ -133,9 +151,8 @@ class Stack:
         self.vectors = vectors
         self.scales = np.array([vector.scales for vector in vectors])  # (m, blocks)
         self._offsets = form.blocks.piece_offsets(np.array([vector.sent for vector in vectors]))  # (m, pieces + 1)
-        firsts = np.array([vector.address for vector in vectors], np.uintp)
-        plane_bytes = 8 * self._offsets[:, -1:]
-        self._addresses = firsts[:, None] + (plane_bytes * np.arange(form.bits)).astype(np.uintp)  # (m, bits)
+        self._buffers = Bitmaps([vector.plane_bytes for vector in vectors])
+        self._plane_starts = 8 * self._offsets[:, -1:] * np.arange(form.bits)  # (m, bits)
         self._unquantised = [i for i, vector in enumerate(vectors) if vector.exact]
 
     def __len__(self) -> int:
@@ -158,106 +175,37 @@ class Stack:
         rows = np.flatnonzero(words)
         if not rows.size:
             return None
-        addresses = self._addresses[rows] + (8 * starts[rows, None]).astype(np.uintp)
+        bits = self.form.bits
         size = piece.size // 8
+        buffers = self._buffers
+        owners = rows.repeat(bits).reshape(-1, bits)
+        offsets = self._plane_starts[rows] + 8 * starts[rows, None]
         with_gaps = np.flatnonzero(words[rows] < piece.size // WORD)
-        filled = np.zeros((with_gaps.size, self.form.bits, piece.size // WORD), np.uint64)
         if with_gaps.size:
-            for planes, row in zip(filled, rows[with_gaps].tolist(), strict=True):
-                self.vectors[row].copy_planes(planes, piece)
-            places = kernels.address(filled) + size * np.arange(with_gaps.size * self.form.bits, dtype=np.uintp)
-            addresses[with_gaps] = places.reshape(with_gaps.size, -1)
-        bitmaps = Pinned(addresses.ravel(), size, owner=(self.vectors, filled))
+            filled = np.zeros((with_gaps.size, bits, piece.size // WORD), np.uint64)
+            for room, row in zip(filled, rows[with_gaps].tolist(), strict=True):
+                self.vectors[row].copy_planes(room, piece)
+            buffers = buffers.with_buffer(filled.reshape(-1).view(np.uint8))
+            owners[with_gaps] = len(self)
+            offsets[with_gaps] = size * np.arange(with_gaps.size * bits).reshape(-1, bits)
+        bitmaps = buffers.parts(owners.ravel(), offsets.ravel(), size)
         return Quantised(rows, bitmaps, self.scales[rows, piece.blocks], piece.sizes)
 
-
-class Unpacker:
-    """Decodes ranges of one piece for all vectors of a stack, each times its factor. Unquantised vectors give zeros."""
-
-    def __init__(self, stack: Stack, piece: Piece, factors: Doubles, dtype: np.dtype[np.floating]) -> None:
-        self._form = stack.form
-        self._first_sign = stack.form.first_sign(piece)
-        self._seed = signs_seed(stack.form.seed, stack.form.round_)
-        self._addresses = np.zeros((len(stack), stack.form.bits), np.uintp)
-        self._scales = np.zeros((len(stack), len(piece.sizes)), dtype)
-        self._quantised = stack.quantised(piece)
-        if self._quantised is not None:
-            rows = self._quantised.rows
-            self._addresses[rows] = self._quantised.bitmaps.addresses.reshape(rows.size, -1)
-            self._scales[rows] = factors[rows, None] * self._quantised.scales
-
-    def write(self, out: Floats, start: int) -> None:
-        """Decode n coordinates into ``out``, shape (m, n). ``start``, their offset in the piece, begins a full block."""
-        self._write(out, self._addresses, self._scales, start)
-
-    def _write(self, out: Floats, addresses: npt.NDArray[np.uintp], scales: Floats, start: int) -> None:
-        out[addresses[:, 0] == 0] = 0
-        _unpack(self._form, out, addresses, scales, start, self._first_sign)
-
-    def products(self, witnesses: Witnesses, start: int) -> Products:
-        """Return the products of what `write` would decode with witnesses, which are rounded for a full block."""
-        if witnesses.values.shape[1] != MAX_BLOCK or self._form.bits > PackedBlocks.MOST_BITS:
-            return self._decoded_products(witnesses, self._scales, start)
-        integers, units = witnesses.rounded
-        dots, squares = self._integer_products(integers, start)
-        scales = self._scales[:, start // MAX_BLOCK].astype(np.float64) / _GAIN
-        return Products(dots[:, : units.size] * np.outer(scales, units), squares * scales**2)
-
-    def _integer_products(self, integers: npt.NDArray[np.int16], start: int) -> Products:
-        """Return the exact products of a full block's levels, rotated back and times `_GAIN`, with rounded witnesses."""
-        kernel = kernels.kernel("dot_planes")
-        if kernel is None:
-            return self._decoded_products(Witnesses(integers.astype(np.float64)), np.full(self._scales.shape, _GAIN), start)
-        m = len(self._addresses)
-        dots = np.empty((m, len(integers)), np.int32)
-        squares = np.empty(m, np.int32)
-        pointers = [kernels.address(array) for array in (dots, squares, self._addresses, integers)]
-        kernel(*pointers, m, len(integers), self._form.bits, start, self._first_sign, self._seed)
-        return Products(dots.astype(np.float64), squares.astype(np.float64))
-
-    def _decoded_products(self, witnesses: Witnesses, scales: Floats, start: int) -> Products:
-        w, n = witnesses.values.shape
-        m = len(scales)
-        products = Products(np.empty((m, w)), np.empty(m))
-        step = max(1, _ENTRIES // n)
-        buffer = np.empty((step, n), scales.dtype)
-        for first in range(0, m, step):
-            batch = slice(first, first + step)
-            rows = buffer[: len(scales[batch])]
-            self._write(rows, self._addresses[batch], scales[batch], start)
-            products.dots[batch], products.squares[batch] = witnesses.products(rows)
-        return products
-
-    def can_defer(self) -> bool:
-        """Whether the kernel of `ClippedSum` can decode the full blocks."""
-        return kernels.in_use() != kernels.NUMPY and self._form.bits <= PackedBlocks.MOST_BITS
-
-    def deferred(self, room: Floats, start: int, touched: Mask) -> PackedBlocks:
-        """Return the full blocks that `write` would decode, for `ClippedSum` to do it.
-
-        Coordinates that are not ``touched``, shape (n,), become zeros.
-        """
-        return PackedBlocks(room, self._addresses, self._scales, touched, start, self._first_sign, self._seed)
-
-
-def _unpack(form: Form, out: Floats, addresses: npt.NDArray[np.uintp], scales: Floats, start: int, first_sign: int) -> None:
-    """Decode m vectors of a piece from an offset on into ``out``, shape (m, n), except those whose ``addresses`` are zero."""
-    m, n = out.shape
-    kernel = kernels.kernel(f"unpack_planes_f{8 * out.itemsize}")
-    if kernel is not None:
-        pointers = map(kernels.address, (out, addresses, scales))
-        kernel(*pointers, m, form.bits, scales.shape[1], start, n, first_sign, signs_seed(form.seed, form.round_))
-        return
-    for i in np.flatnonzero(addresses[:, 0]).tolist():
-        bitmaps = Pinned(addresses[i] + start // 8, n // 8, None)
-        planes = np.unpackbits(bitmap_rows(bitmaps), axis=1, bitorder="little")
-        out[i] = sum(plane << k + 1 for k, plane in enumerate(planes))
-        out[i] -= 2**form.bits - 1
-        block_scales = scales[i, start // MAX_BLOCK :]
-        unrotate(out[i], form.seed, form.round_, first=first_sign + start, factors=block_scales, out=out[i])
+    def packed(self, piece: Piece, factors: Doubles, dtype: np.dtype[np.floating]) -> PackedBlocks:
+        """Return a piece of all vectors, each times its factor, to be decoded to a dtype. Unquantised vectors give zeros."""
+        form = self.form
+        rotation = form.seed, form.round_, form.first_sign(piece)
+        scales = np.zeros((len(self), len(piece.sizes)), dtype)
+        quantised = self.quantised(piece)
+        if quantised is None:
+            return PackedBlocks(None, np.arange(0), scales, form.bits, *rotation)
+        scales[quantised.rows] = factors[quantised.rows, None] * quantised.scales
+        return PackedBlocks(quantised.bitmaps, quantised.rows, scales, form.bits, *rotation)
 
 
 # -- queries -------------------------------------------------------------------------------------------------------------------
+
+_ONLY_ROW = np.arange(1)
 
 _COLUMNS = 1 << 13
 """Entries per vector that are converted to float64 at a time for the Gram matrix of the unquantised values."""
@@ -313,10 +261,9 @@ def _decode_piece(form: Form, out: Floats, vector: Coded, piece: Piece, rows: Ma
     if values is not None or not np.count_nonzero(vector.sent[piece.blocks]):
         out[:] = 0 if values is None else values
         return
-    planes = vector.planes_of(piece)
-    first = kernels.address(planes[0])
-    addresses = np.array([[first + k * planes.strides[0] for k in range(form.bits)]], np.uintp)
-    _unpack(form, out[None], addresses, vector.scales[None, piece.blocks].astype(out.dtype), 0, form.first_sign(piece))
+    scales = vector.scales[None, piece.blocks].astype(out.dtype)
+    packed = PackedBlocks(vector.planes_of(piece), _ONLY_ROW, scales, form.bits, form.seed, form.round_, form.first_sign(piece))
+    planes.decode(out[None], packed, 0)
     if rows is not None:
         form.blocks.untouched_in(piece, rows).clear(out)
 
@@ -489,7 +436,10 @@ def _piece_gram(form: Form, piece: Piece, quantised: Quantised, chosen: npt.NDAr
 def quantised_gram(quantised: Quantised, runs: npt.NDArray[np.intp] | None = None) -> Doubles:
     """Return the Gram matrix of k vectors' scaled levels, shape (k, k), or its estimate from some ``runs`` of 64."""
     b = quantised.bits
-    pairs = sign_products(Signs(quantised.plane_scales(), quantised.sizes, quantised.bitmaps), runs)  # (k b, k b)
+    if runs is None:
+        pairs = sign_gram(quantised.bitmaps, None, quantised.plane_scales(), quantised.sizes)  # (k b, k b)
+    else:
+        pairs = sign_products(Signs(quantised.plane_scales(), quantised.sizes, [*quantised.bitmaps]), runs)
     return np.asarray(sum(pairs[j::b, k::b] for j in range(b) for k in range(b)))
 
 

@@ -10,11 +10,12 @@ from typing import NamedTuple
 import numpy as np
 
 from flwr_robustcomp.compressors.arraywise.blocks import Blocks, Piece
-from flwr_robustcomp.compressors.arraywise.queries import Products, Stack, Unpacker, Witnesses
+from flwr_robustcomp.compressors.arraywise.queries import Products, Stack, Witnesses
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask
-from flwr_robustcomp.compressors.ops.clipping import PackedBlocks
+from flwr_robustcomp.compressors.ops.clipping import PackedWindow
 from flwr_robustcomp.compressors.ops.columns import NARROWEST, Reader
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
+from flwr_robustcomp.compressors.ops.planes import PackedBlocks, decode
 
 __all__ = ["DecodedWindows", "Window", "Windows"]
 
@@ -22,7 +23,7 @@ _ENTRIES = 1 << 18
 """Target number of entries decoded at a time, over all updates: 1 MiB in float32, which fits a core's cache."""
 
 _DEFERRED = 16 * MAX_BLOCK
-"""Target number of coordinates for one call of the kernel that decodes as it clips. It needs room for only one block."""
+"""Target number of coordinates for one window that is decoded as it is clipped."""
 
 _DECODED = 1 << 20
 """Total entries decoded at a time from all non-`Arraywise` updates. It is large because each step costs a call per update."""
@@ -41,7 +42,7 @@ class Window(NamedTuple):
     ----------
     coordinates : slice
         The range in the flat vector.
-    values : numpy.ndarray, shape (m, n), or PackedBlocks
+    values : numpy.ndarray, shape (m, n), or PackedWindow
         Contiguous, and overwritten by the next window. As in an unclipped sum, a model row that any update changes carries the
         quantisation noise of all updates.
     rare : numpy.ndarray of bool, shape (n,)
@@ -49,7 +50,7 @@ class Window(NamedTuple):
     """
 
     coordinates: slice
-    values: Floats | PackedBlocks
+    values: Floats | PackedWindow
     rare: Mask
 
 
@@ -104,32 +105,31 @@ class Windows:
         """Decode all updates into the buffer ``room`` and yield it, at the ``starts`` in the array slice ``piece``."""
         m, width = room.shape
         first = piece.coordinates.start
-        unpacker = self._unpacker(piece)
-        only_quantised = not self._stack.exact(piece)
+        packed = self._packed(piece)
+        defers = not self._stack.exact(piece)
         touched_rows, common_rows = self._row_masks
         touched = _inside(self._blocks, piece, touched_rows)
         rare = _filled(piece.size, value=False) if common_rows is None else ~_inside(self._blocks, piece, common_rows)
-        defers = only_quantised and unpacker.can_defer()
         for part in _parts(starts, width, piece.size, longest=_DEFERRED if defers else width):
             size = part.stop - part.start
             if touched_rows is not None and not np.count_nonzero(touched[part]):
                 continue
             coordinates = slice(first + part.start, first + part.stop)
             if defers and size % MAX_BLOCK == 0:
-                yield Window(coordinates, unpacker.deferred(room, part.start, touched[part]), rare[part])
+                yield Window(coordinates, PackedWindow(packed, part.start, touched[part], room), rare[part])
                 continue
             values = room.reshape(-1)[: m * size].reshape(m, -1)
-            self._decode(values, piece, unpacker, part.start)
+            self._decode(values, piece, packed, part.start)
             if touched_rows is not None and not touched[part].all():
                 values *= touched[part]
             yield Window(coordinates, values, rare[part])
 
-    def _unpacker(self, piece: Piece) -> Unpacker:
-        return Unpacker(self._stack, piece, self._factors[:, piece.array], self._dtype)
+    def _packed(self, piece: Piece) -> PackedBlocks:
+        return self._stack.packed(piece, self._factors[:, piece.array], self._dtype)
 
-    def _decode(self, out: Floats, piece: Piece, unpacker: Unpacker, start: int) -> None:
+    def _decode(self, out: Floats, piece: Piece, packed: PackedBlocks, start: int) -> None:
         """Write all updates' values from an offset in a piece on, also of those that are not quantised."""
-        unpacker.write(out, start)
+        decode(out, packed, start)
         for i, values in self._unquantised(piece, start, start + out.shape[1]):
             out[i] = values
 
@@ -146,38 +146,38 @@ class Windows:
 
     def at(self, array: int, ranges: Sequence[slice]) -> Iterator[Floats]:
         """Yield all updates' values, without row masks, in ascending ranges of an array: blocks of one piece, or its tail."""
-        for piece, unpacker, start, size in self._in_pieces(array, ranges):
-            yield self._decoded(piece, unpacker, start, size)
+        for piece, packed, start, size in self._in_pieces(array, ranges):
+            yield self._decoded(piece, packed, start, size)
         if ranges[-1].start == self._blocks.bodies.lengths[array]:
             yield self._tail(array)
 
     def multipliers(self, array: int, ranges: Sequence[slice]) -> Iterator[Callable[[Witnesses], Products]]:
         """Like `at`, but yield a function that multiplies those values with witnesses, without holding them all."""
-        for piece, unpacker, start, _ in self._in_pieces(array, ranges):
-            yield functools.partial(self._products, piece, unpacker, start)
+        for piece, packed, start, _ in self._in_pieces(array, ranges):
+            yield functools.partial(self._products, piece, packed, start)
         if ranges[-1].start == self._blocks.bodies.lengths[array]:
             yield lambda witnesses: witnesses.products(self._tail(array))
 
-    def _in_pieces(self, array: int, ranges: Sequence[slice]) -> Iterator[tuple[Piece, Unpacker, int, int]]:
-        """Yield the piece of each range of an array's blocks, its unpacker, and the range's offset in it and size."""
+    def _in_pieces(self, array: int, ranges: Sequence[slice]) -> Iterator[tuple[Piece, PackedBlocks, int, int]]:
+        """Yield the piece of each range of an array's blocks, its packed values, and the range's offset in it and size."""
         offset = 0
         for piece in self._blocks.pieces_of[array]:
             inside = [part for part in ranges if offset <= part.start < offset + piece.size]
             if inside:
-                unpacker = self._unpacker(piece)
+                packed = self._packed(piece)
             for part in inside:
-                yield piece, unpacker, part.start - offset, part.stop - part.start
+                yield piece, packed, part.start - offset, part.stop - part.start
             offset += piece.size
 
-    def _products(self, piece: Piece, unpacker: Unpacker, start: int, witnesses: Witnesses) -> Products:
-        products = unpacker.products(witnesses, start)
+    def _products(self, piece: Piece, packed: PackedBlocks, start: int, witnesses: Witnesses) -> Products:
+        products = witnesses.packed_products(packed, start)
         for i, values in self._unquantised(piece, start, start + witnesses.values.shape[1]):
             products.dots[i : i + 1], products.squares[i : i + 1] = witnesses.products(values[None])
         return products
 
-    def _decoded(self, piece: Piece, unpacker: Unpacker, start: int, size: int) -> Floats:
+    def _decoded(self, piece: Piece, packed: PackedBlocks, start: int, size: int) -> Floats:
         values = np.empty((len(self._stack), size), self._dtype)
-        self._decode(values, piece, unpacker, start)
+        self._decode(values, piece, packed, start)
         return values
 
 

@@ -5,17 +5,14 @@ Bit order is little-endian throughout: coordinate j of a bitmap is bit ``j % 8``
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp.errors import WireError
 
 __all__ = [
-    "bitmap_rows",
     "check_padding",
     "choose_by_bits",
     "count_bits",
@@ -25,6 +22,7 @@ __all__ = [
     "pack_uints",
     "packed_size",
     "padding_is_zero",
+    "set_codes",
     "unpack_bits",
     "unpack_uints",
     "view_bytes",
@@ -74,40 +72,20 @@ def count_bits(body: bytes) -> int:
 
 def pack_uints(values: npt.NDArray[np.unsignedinteger], width: int) -> bytes:
     """Pack n integers of ``width`` <= 32 bits each into ceil(n * width / 8) bytes, least significant bit first."""
-    pack = kernels.kernel("pack_uints")
-    if pack is not None:
-        wide, packed = np.ascontiguousarray(values, np.uint32), np.empty(packed_size(values.size, width), np.uint8)
-        pack(kernels.address(packed), kernels.address(wide), wide.size, width)
-        return packed.tobytes()
-    groups = _groups(values.size)
-    padded = np.zeros((groups, 8), np.uint64)
-    padded.reshape(-1)[: values.size] = values
-    rows = np.zeros((groups, width), np.uint8)
-    for k, first, last, shift in _places(width):
-        shifted = padded[:, k] << np.uint64(shift)
-        for column in range(first, last + 1):
-            rows[:, column] |= (shifted >> np.uint64(8 * (column - first))).astype(np.uint8)
-    return rows.tobytes()[: packed_size(values.size, width)]
+    container = np.min_scalar_type(2**width - 1)
+    bits = np.unpackbits(np.ascontiguousarray(values, container).view(np.uint8), bitorder="little")
+    return np.packbits(bits.reshape(-1, 8 * container.itemsize)[:, :width].ravel(), bitorder="little").tobytes()
 
 
 def unpack_uints(body: bytes, count: int, width: int) -> npt.NDArray[np.uint32]:
     """Unpack ``count`` integers of ``width`` <= 32 bits, shape (count,); the inverse of `pack_uints`."""
-    unpack = kernels.kernel("unpack_uints")
-    if unpack is not None and width:
-        data, unpacked = np.frombuffer(body, np.uint8), np.empty(count, np.uint32)
-        unpack(kernels.address(unpacked), kernels.address(data), data.size, count, width)
-        return unpacked
-    groups = _groups(count)
-    rows = np.zeros((groups, width), np.uint8)
-    rows.reshape(-1)[: len(body)] = np.frombuffer(body, np.uint8)
-    values = np.empty((groups, 8), np.uint32)
-    mask = np.uint32((1 << width) - 1)
-    for k, first, last, shift in _places(width):
-        value = rows[:, first].astype(np.uint32) >> np.uint32(shift)
-        for column in range(first + 1, last + 1):
-            value |= rows[:, column].astype(np.uint32) << np.uint32(8 * (column - first) - shift)
-        values[:, k] = value & mask
-    return values.reshape(-1)[:count]
+    groups = count // 8 + 1  # eight integers fill ``width`` bytes
+    padded = b"".join([body, bytes(width + 8)])
+    word_at_byte = np.ndarray((groups, width + 1), "<u8", padded, strides=(width, 1))
+    first_bits = width * np.arange(8, dtype=np.uint64)
+    words = word_at_byte[:, first_bits // 8]
+    words >>= first_bits % 8
+    return words.astype(np.uint32).reshape(-1)[:count] & np.uint32(2**width - 1)
 
 
 def pack_codes(codes: npt.NDArray[np.uint8], width: int) -> bytes:
@@ -145,22 +123,15 @@ def choose_by_bits(out: npt.NDArray[Value], bitmap: bytes, pair: npt.NDArray[Val
         out[8 * whole :] = of_byte[bitmap[whole], : out.size % 8]
 
 
-def _groups(count: int) -> int:
-    """Return ceil(count / 8): integers are packed in groups of eight, because eight of w bits fill exactly w bytes."""
-    return (count + 7) // 8
-
-
-def _places(width: int) -> list[tuple[int, int, int, int]]:
-    """Return (index, first byte, last byte, shift within the first byte) for each of eight packed ``width``-bit integers."""
-    return [(k, k * width // 8, (k * width + width - 1) // 8, k * width % 8) for k in range(8)]
-
-
-def bitmap_rows(bitmaps: Sequence[bytes]) -> npt.NDArray[np.uint8]:
-    """Return m bitmaps of equal length as rows of bytes, shape (m, ceil(d / 8))."""
-    return np.frombuffer(b"".join(bitmaps), np.uint8).reshape(len(bitmaps), -1)
-
-
 def words_at(bitmap: bytes, places: npt.NDArray[np.intp]) -> bytes:
     """Return the 64-bit words of a bitmap at the indices ``places``; the last word is padded with zeros."""
     whole = b"".join([bitmap, bytes(-len(bitmap) % 8)])
     return np.frombuffer(whole, np.uint64)[places].tobytes()
+
+
+def set_codes(packed: npt.NDArray[np.uint8], start: int, stop: int, code: int = 1, width: int = 1) -> None:
+    """In the bit-packed array of ``width``-bit integers ``packed``, set entries [start, stop) to ``code``, in place."""
+    touched = packed[start * width // 8 : packed_size(stop, width)]
+    bits, skipped = np.unpackbits(touched, bitorder="little"), start * width % 8
+    bits[skipped : skipped + (stop - start) * width] = np.tile(code >> np.arange(width) & 1, stop - start)
+    touched[:] = np.packbits(bits, bitorder="little")

@@ -10,7 +10,6 @@ from typing import Protocol, cast
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.bits import (
     check_padding,
     pack_bits,
@@ -25,7 +24,6 @@ from flwr_robustcomp.compressors.coding.positions import Coding, read_positions,
 from flwr_robustcomp.compressors.coding.rans import (
     BITS,
     RANGE,
-    READING,
     SEGMENT,
     Levels,
     Words,
@@ -48,7 +46,6 @@ __all__ = [
     "LevelEntries",
     "LevelForm",
     "PackedLevels",
-    "add_coded",
     "encode_levels",
     "unpacked",
 ]
@@ -250,90 +247,18 @@ class CodedLevels:
 
     def measured(self, s: int, bucket: int | None) -> Magnitudes:
         """Return per-bucket statistics of |level|, for levels in [-s, s]; raises `WireError` if the rANS code is invalid."""
-        measure = kernels.kernel("measure_words")
-        if measure is None:
-            levels = self.levels()
-            counts = _counts(levels, self.words.low, self.words.low + self.frequencies.size - 1)
-            magnitudes = magnitudes_of(levels, s, bucket)
-        else:
-            counts, magnitudes = self._measured_by(measure, s, bucket)
+        levels = self.levels()
+        counts = _counts(levels, self.words.low, self.words.low + self.frequencies.size - 1)
         if not np.array_equal(frequencies_of(counts), self.frequencies):
             raise WireError("the frequencies are not those of the levels")
-        return magnitudes
-
-    def _measured_by(self, measure: kernels.Kernel, s: int, bucket: int | None) -> tuple[npt.NDArray[np.int64], Magnitudes]:
-        """Decode with the C kernel ``measure``; return (histogram of the levels, per-bucket statistics of their magnitudes)."""
-        cell = min(bucket or SEGMENT, SEGMENT)
-        cells = np.zeros((-(-self.d // cell), 5), np.int64)
-        tables, data, ends = (kernels.address(array) for array in (self.words.memory, self.segments, self.ends))
-        seen: list[npt.NDArray[np.uint32]] = []
-        refused = []
-
-        def part(start: int, stop: int) -> None:
-            table = np.zeros(RANGE, np.uint32)  # two threads must not count in the same place
-            if not measure(kernels.address(cells), kernels.address(table), start, stop, cell, s, tables, data, ends):
-                refused.append(start)
-            seen.append(table)
-
-        kernels.in_parts(part, self.d, steps=READING * self.d, unit=SEGMENT)
-        if refused:
-            raise WireError("the segments are not an encoding of levels")
-        counts = self._levels_seen(np.sum(seen, axis=0, dtype=np.uint32))
-        return counts, Magnitudes.of_cells(cells, bucket // cell if bucket else len(cells))
-
-    def _levels_seen(self, seen: npt.NDArray[np.uint32]) -> npt.NDArray[np.int64]:
-        """Convert ``seen``, a histogram of rANS symbols (short runs of quantisation levels), to a histogram of the levels."""
-        tables = self.words.tables
-        inside = np.arange(tables["levels"].shape[1]) < tables["lengths"][:, None]
-        times = np.repeat(seen, tables["lengths"])
-        counts = np.bincount(tables["levels"][inside].astype(np.int64) - self.words.low, times, self.frequencies.size)
-        whole: npt.NDArray[np.int64] = counts.astype(np.int64)
-        whole[0] -= whole.sum() - self.d  # discount the padding in each segment's last word
-        return whole
-
-
-def add_coded(
-    out: npt.NDArray[np.floating], coded: Sequence[CodedLevels], steps: npt.NDArray[np.floating], bucket: int | None
-) -> None:
-    """Decode m rANS-coded vectors of quantisation levels, and add each, times its step sizes, to ``out``, in order.
-
-    Parameters
-    ----------
-    out : numpy.ndarray, shape (d,), float32 or float64, contiguous
-        The accumulator.
-    coded : sequence of CodedLevels, m of them
-        Already validated.
-    steps : numpy.ndarray, shape (m, n), of the dtype of ``out``
-        The step size of each vector in each of the n buckets.
-    """
-    add = kernels.kernel(f"add_words_f{8 * out.itemsize}")
-    if add is None:
-        for vector, row in zip(coded, steps, strict=True):
-            add_levels(out, vector.levels(), row, bucket)
-        return
-    tables, data, ends = (
-        np.array([kernels.address(array) for array in arrays], np.uintp)
-        for arrays in ([c.words.memory for c in coded], [c.segments for c in coded], [c.ends for c in coded])
-    )
-    steps = np.ascontiguousarray(steps)
-    pointers = [kernels.address(array) for array in (tables, data, ends, steps)]
-
-    def part(start: int, stop: int) -> None:
-        add(kernels.address(out), start, stop, len(coded), *pointers, bucket or out.size, steps.shape[1])
-
-    kernels.in_parts(part, out.size, steps=out.size * len(coded), unit=SEGMENT)
+        return magnitudes_of(levels, s, bucket)
 
 
 def _counts(levels: Levels, low: int, high: int) -> npt.NDArray[np.int64]:
     """Return the histogram of the quantisation levels: one count for each integer from ``low`` to ``high`` inclusive."""
-    count = kernels.kernel("count_levels")
-    if count is None or not levels.flags.c_contiguous:
-        # numpy widens levels to 8 bytes before it counts them, so count in chunks.
-        parts = (levels[start : start + SEGMENT] - low for start in range(0, levels.size, SEGMENT))
-        return np.asarray(np.sum([np.bincount(part, minlength=high - low + 1) for part in parts], axis=0))
-    counts, smallest = np.zeros(RANGE, np.int64), np.array(low, np.int16)
-    count(kernels.address(counts), kernels.address(levels), levels.size, kernels.address(smallest))
-    return counts[: high - low + 1]
+    # NumPy widens levels to 8 bytes before it counts them, so count in chunks.
+    parts = (levels[start : start + SEGMENT] - low for start in range(0, levels.size, SEGMENT))
+    return np.asarray(np.sum([np.bincount(part, minlength=high - low + 1) for part in parts], axis=0))
 
 
 @dataclass(frozen=True, eq=False)
@@ -472,9 +397,9 @@ class LevelForm:
         The order is the same on every processor: first the rANS-coded vectors, then the others, each in the given order.
         """
         steps = steps.astype(out.dtype)
-        coded = [i for i, vector in enumerate(packed) if isinstance(vector, CodedLevels)]
-        if coded:
-            add_coded(out, [vector for vector in packed if isinstance(vector, CodedLevels)], steps[coded], bucket)
+        for vector, row in zip(packed, steps, strict=True):
+            if isinstance(vector, CodedLevels):
+                add_levels(out, vector.levels(), row, bucket)
         for vector, row in zip(packed, steps, strict=True):
             if isinstance(vector, LevelEntries):
                 vector.add_to(out, row, bucket)

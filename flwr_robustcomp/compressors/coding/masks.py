@@ -1,19 +1,16 @@
-"""Masks that mark which rows of a model's arrays are non-zero in an update, and their encoding. Long rows are split up."""
+"""Masks that mark which rows of a model's arrays are non-zero in an update, and their encoding."""
 
 from __future__ import annotations
 
-import functools
 import struct
-from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, padding_is_zero, unpack_bits
 from flwr_robustcomp.errors import WireError
 
-__all__ = ["Doubles", "Floats", "Integers", "Mask", "Runs", "Segments", "read_mask", "write_mask"]
+__all__ = ["Doubles", "Floats", "Integers", "Mask", "read_mask", "write_mask"]
 
 _COUNT = struct.Struct("<I")
 
@@ -21,76 +18,6 @@ Floats = npt.NDArray[np.floating]
 Doubles = npt.NDArray[np.float64]
 Integers = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
-
-
-@dataclass(frozen=True)
-class Runs:
-    """Disjoint index ranges of a contiguous vector, given by their start offsets and lengths."""
-
-    starts: Integers
-    lengths: Integers
-
-    @functools.cached_property
-    def size(self) -> int:
-        """The total number of coordinates in the ranges."""
-        return int(self.lengths.sum())
-
-    def gather(self, x: Floats) -> Floats:
-        """Return the entries of x in these ranges, concatenated."""
-        entries = np.empty(self.size, x.dtype)
-        self._copy(entries, self._offsets, x, self.starts)
-        return entries
-
-    def scatter(self, out: Floats, entries: Floats) -> None:
-        """Write entries of the same dtype into these ranges; the inverse of `gather`."""
-        self._copy(out, self.starts, entries, self._offsets)
-
-    def clear(self, out: Floats | Mask) -> None:
-        """Write zeros into these ranges."""
-        self._copy(out, self.starts, None, self.starts)
-
-    @functools.cached_property
-    def _offsets(self) -> Integers:
-        return np.cumsum(self.lengths) - self.lengths
-
-    def _copy(self, target: Floats | Mask, to: Integers, source: Floats | None, from_: Integers) -> None:
-        if (copy := kernels.kernel("copy_runs")) is None:
-            for a, b, length in zip(to.tolist(), from_.tolist(), self.lengths.tolist(), strict=True):
-                target[a : a + length] = 0 if source is None else source[b : b + length]
-            return
-        arrays = (target, to, source, from_, self.lengths)
-        copy(*(None if array is None else kernels.address(array) for array in arrays), to.size, target.itemsize)
-
-
-@dataclass(frozen=True)
-class Segments:
-    """A flat update, cut into n segments at the end of every array row and of every chunk of `MAX_BLOCK` coordinates.
-
-    Attributes
-    ----------
-    edges : numpy.ndarray, shape (n + 1,), int64
-        The start of each segment, followed by the vector's length d.
-    lengths, chunks : numpy.ndarray, shape (n,), int64
-        The length of each segment, and the index of the chunk that contains it.
-    firsts : numpy.ndarray, shape (chunks,), int64
-        The first segment of each chunk.
-    """
-
-    edges: Integers
-    lengths: Integers
-    chunks: Integers
-    firsts: Integers
-
-    def __len__(self) -> int:
-        return self.lengths.size
-
-    def touched(self, x: Floats) -> Mask:
-        """Return one flag per segment (index range) of the contiguous vector x: True if it has a non-zero entry there."""
-        if (scan := kernels.kernel(f"any_in_runs_f{8 * x.itemsize}")) is None:
-            return np.asarray(np.logical_or.reduceat(x != 0, self.edges[:-1]))
-        touched = np.empty(len(self), np.bool_)
-        scan(*map(kernels.address, (touched, x, self.edges, self.lengths)), len(self))
-        return touched
 
 
 def write_mask(touched: Mask) -> bytes:

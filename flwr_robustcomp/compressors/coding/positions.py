@@ -22,7 +22,6 @@ from typing import Literal, get_args
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.bits import (
     pack_bits,
     pack_uints,
@@ -32,6 +31,7 @@ from flwr_robustcomp.compressors.coding.bits import (
     unpack_uints,
     view_bytes,
 )
+from flwr_robustcomp.compressors.ops import accelerator
 from flwr_robustcomp.errors import WireError, require
 
 __all__ = [
@@ -198,22 +198,18 @@ def read_positions(data: bytes, k: int, d: int, coding: Coding) -> Positions:
 def _write_gaps(index: Positions, d: int) -> bytes:
     if 2 * index.size > d:
         index = _others(index, d)
-    if not (k := index.size):
+    if not index.size:
         return b""
-    r, words = _parameters(k, d)
-    if (write := kernels.kernel("write_gaps")) is None:
-        gaps = np.diff(index, prepend=-1) - 1
-        ends = np.cumsum(gaps >> r) + np.arange(k)  # place of the one after each quotient's zeros
-        string = np.zeros(int(ends[-1]) + 1, np.bool_)
-        string[ends] = True
-        return write_bits(string, words) + (pack_uints((gaps & ((1 << r) - 1)).astype(np.uint32), r) if r else b"")
-    index = np.ascontiguousarray(index, np.int64)
-    bits = k + (d - k >> r)  # at most
-    string = np.zeros(packed_size(bits), np.uint8)
-    high, low = np.empty(bits // words.shortest + 1, np.uint8), np.empty(packed_size(k, r), np.uint8)
-    to, table = (kernels.address(high), kernels.address(low)), kernels.address(words.codes)
-    size = write(kernels.address(index), k, r, kernels.address(string), string.size, table, words.longest, *to)
-    return high[:size].tobytes() + low.tobytes()
+    return _encode_gaps(index, d, *_parameters(index.size, d))
+
+
+@accelerator.write_gaps
+def _encode_gaps(index: Positions, d: int, r: int, words: Words) -> bytes:
+    gaps = np.diff(index, prepend=-1) - 1
+    ends = np.cumsum(gaps >> r) + np.arange(index.size)  # place of the one after each quotient's zeros
+    string = np.zeros(int(ends[-1]) + 1, np.bool_)
+    string[ends] = True
+    return write_bits(string, words) + pack_uints((gaps & ((1 << r) - 1)).astype(np.uint32), r)
 
 
 def _read_gaps(data: bytes, k: int, d: int) -> Positions:
@@ -227,22 +223,22 @@ def _read_gaps(data: bytes, k: int, d: int) -> Positions:
     size = len(data) - packed_size(k, r)
     if size <= 0 or (r and not padding_is_zero(data, k * r)):
         raise WireError("positions are truncated, or padding bits are not zero")
-    index = np.empty(k, np.int64)
-    if (read := kernels.kernel("read_gaps")) is None:
-        ones, last = read_ones(data[:size], words)
-        valid = ones.size == k and int(ones[-1]) >= last
-        if valid:
-            gaps = np.diff(ones, prepend=-1) - 1 << r
-            if r:
-                gaps |= unpack_uints(data[size:], k, r)
-            np.cumsum(gaps + 1, out=index)
-            index -= 1
-            valid = bool(index[-1] < d)
-    else:
-        valid = read(kernels.address(view_bytes(data)), size, r, kernels.address(words.entries), k, d, kernels.address(index))
-    if not valid:
+    index = _decode_gaps(view_bytes(data), size, k, d, r, words)
+    if index is None:
         raise WireError(f"positions must be {k} below {d}, in their one form")
     return index
+
+
+@accelerator.read_gaps
+def _decode_gaps(data: npt.NDArray[np.uint8], size: int, k: int, d: int, r: int, words: Words) -> Positions | None:
+    """Return k positions from ``size`` bytes of quotients and the remainders after them; None if the code is invalid."""
+    ones, last = read_ones(data[:size].tobytes(), words)
+    if ones.size != k or int(ones[-1]) < last:
+        return None
+    gaps = np.diff(ones, prepend=-1) - 1 << r
+    gaps |= unpack_uints(data[size:].tobytes(), k, r)
+    index = np.cumsum(gaps + 1) - 1
+    return index if index[-1] < d else None
 
 
 def _parameters(k: int, d: int) -> tuple[int, Words]:

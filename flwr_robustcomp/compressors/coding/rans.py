@@ -17,12 +17,11 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
+from flwr_robustcomp.compressors.ops import accelerator
 
 __all__ = [
     "BITS",
     "RANGE",
-    "READING",
     "SEGMENT",
     "TABLES",
     "Levels",
@@ -113,18 +112,17 @@ def words_of(frequencies: Frequencies, low: int) -> Words:
     """Build the rANS tables from the frequencies of at most 256 levels starting at ``low``; two or more must be non-zero."""
     memory, nodes = np.zeros(TABLES.itemsize, np.uint8), np.empty(RANGE * frequencies.size, np.uint32)
     words = Words(low, memory, nodes)
-    make = kernels.kernel("make_words")
-    if make is None:
-        _make(words.tables, nodes, frequencies.tolist(), low)
-    else:
-        smallest = np.array(low, np.int16)
-        pointers = [kernels.address(array) for array in (memory, nodes, frequencies, smallest)]
-        make(*pointers[:3], frequencies.size, pointers[3])
+    _make(frequencies, words)
     return words
 
 
-def _make(tables: npt.NDArray[np.void], nodes: npt.NDArray[np.uint32], frequencies: list[int], low: int) -> None:
-    """Build the rANS decoding ``tables`` and the encoder's trie ``nodes`` in place; the Python fallback of the C kernel.
+@accelerator.make_words
+def _make(frequencies: Frequencies, words: Words) -> None:
+    _grow(words.tables, words.nodes, frequencies.tolist(), words.low)
+
+
+def _grow(tables: npt.NDArray[np.void], nodes: npt.NDArray[np.uint32], frequencies: list[int], low: int) -> None:
+    """Build the rANS decoding ``tables`` and the encoder's trie ``nodes`` in place.
 
     ``frequencies`` are those of the levels from ``low`` upwards. Levels are grouped into symbols by Tunstall's method.
     """
@@ -171,8 +169,6 @@ _PER_LANE = 1 << 12
 SEGMENT = _LANES * _PER_LANE
 """Quantisation levels are rANS-coded in independent segments of this many, which can be decoded separately."""
 
-READING = 10
-"""The estimated cost of decoding one quantisation level, in inner-loop steps; it determines how many threads are used."""
 
 _LOWEST = 1 << 16
 """The lower bound of an rANS state, and its initial value."""
@@ -181,56 +177,44 @@ Levels = npt.NDArray[np.int16]
 Ends = npt.NDArray[np.int64]
 
 
+@accelerator.write_segments
 def write_segments(levels: Levels, words: Words) -> tuple[bytes, npt.NDArray[np.int64]]:
     """rANS-encode quantisation levels in independent segments of `SEGMENT`; return all the bytes, and each segment's size.
 
     Every level must occur in the model ``words``. A segment holds its final states (4 bytes each), then its renormalisation
     output (2 bytes each).
     """
-    levels = np.ascontiguousarray(levels, np.int16)
-    sizes = np.zeros(-(-levels.size // SEGMENT), np.int64)
-    write = kernels.kernel("write_words")
-    if write is None:
-        parts = _write(levels, words)
-        return b"".join(parts), np.array([len(part) for part in parts], np.int64)
-    out, low = np.empty(2 * levels.size + 16 * sizes.size, np.uint8), np.array(words.low, np.int16)
-    pointers = [kernels.address(array) for array in (out, sizes, levels, low, words.memory, words.nodes)]
-    write(*pointers[:3], levels.size, *pointers[3:])
-    return out[: int(sizes.sum())].tobytes(), sizes
+    first_slots = np.flatnonzero(words.tables["offsets"] == 0)
+    ranges = [*zip(first_slots.tolist(), words.tables["frequencies"][first_slots].tolist(), strict=True)]
+    segments = (levels[start : start + SEGMENT] for start in range(0, levels.size, SEGMENT))
+    parts = [_write_segment(_cut(segment, words).tolist(), ranges, _lanes(segment.size)) for segment in segments]
+    return b"".join(parts), np.array([len(part) for part in parts], np.int64)
 
 
+@accelerator.read_segments
 def read_segments(data: npt.NDArray[np.uint8], ends: Ends, d: int, words: Words) -> Levels | None:
     """Decode d levels from `write_segments`; return None if the encoding is invalid.
 
     ``ends`` holds the ascending end offset of each segment in ``data``; the last is ``data.size``.
     """
-    read = kernels.kernel("read_words")
-    if read is None:
-        return _read(data, ends, d, words)
-    out, refused = np.empty(d, np.int16), []
-    pointers = [kernels.address(array) for array in (out, words.memory, data, ends)]
-
-    def part(start: int, stop: int) -> None:
-        if not read(pointers[0], start, stop, *pointers[1:]):
-            refused.append(start)
-
-    kernels.in_parts(part, d, steps=READING * d, unit=SEGMENT)
-    return None if refused else out
+    tables = words.tables
+    out = np.empty(d, np.int16)
+    for start, segment in zip(range(0, d, SEGMENT), np.split(data, ends[:-1]), strict=True):
+        n = min(SEGMENT, d - start)
+        slots = _read_slots(segment, n, tables)
+        if slots is None:
+            return None
+        symbols = tables["words"][slots]
+        levels = tables["levels"][symbols][np.arange(_LONGEST) < tables["lengths"][symbols, None]]
+        if (levels[n:] != words.low).any():
+            return None
+        out[start : start + n] = levels[:n]
+    return out
 
 
 def _lanes(n: int) -> int:
     """Return how many interleaved rANS states are used to code a segment of n quantisation levels."""
     return max(1, n // _PER_LANE)
-
-
-# -- without kernels ------------------------------------------------------------------------------------------------------
-
-
-def _write(levels: Levels, words: Words) -> list[bytes]:
-    first_slots = np.flatnonzero(words.tables["offsets"] == 0)
-    ranges = [*zip(first_slots.tolist(), words.tables["frequencies"][first_slots].tolist(), strict=True)]
-    segments = (levels[start : start + SEGMENT] for start in range(0, levels.size, SEGMENT))
-    return [_write_segment(_cut(segment, words).tolist(), ranges, _lanes(segment.size)) for segment in segments]
 
 
 def _write_segment(symbols: list[int], ranges: list[tuple[int, int]], lanes: int) -> bytes:
@@ -263,22 +247,6 @@ def _cut(levels: Levels, words: Words) -> npt.NDArray[np.int64]:
         begins.append(place)
         place += step[place]
     return word_nodes[begins] - RANGE
-
-
-def _read(data: npt.NDArray[np.uint8], ends: Ends, d: int, words: Words) -> Levels | None:
-    tables = words.tables
-    out = np.empty(d, np.int16)
-    for start, segment in zip(range(0, d, SEGMENT), np.split(data, ends[:-1]), strict=True):
-        n = min(SEGMENT, d - start)
-        slots = _read_slots(segment, n, tables)
-        if slots is None:
-            return None
-        symbols = tables["words"][slots]
-        levels = tables["levels"][symbols][np.arange(_LONGEST) < tables["lengths"][symbols, None]]
-        if (levels[n:] != words.low).any():
-            return None
-        out[start : start + n] = levels[:n]
-    return out
 
 
 def _read_slots(segment: npt.NDArray[np.uint8], n: int, tables: npt.NDArray[np.void]) -> list[int] | None:

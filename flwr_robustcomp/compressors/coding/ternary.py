@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.compressors.coding.bits import padding_is_zero
+from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
 from flwr_robustcomp.compressors.ops.buckets import bucket_sizes
 from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs
 from flwr_robustcomp.errors import WireError
@@ -42,5 +43,8 @@ def accumulate_ternary(
     ``weights`` has shape (m, n): one per vector and bucket of ``bucket`` coordinates (by default, a single bucket). The bitmaps
     are summed as sign vectors, using w b_plus - w b_minus = (w/2) (2 b_plus - 1) - (w/2) (2 b_minus - 1).
     """
+    if not planes:
+        return
     halves = np.stack([weights / 2, -weights / 2], axis=1).reshape(-1, weights.shape[1])  # (2 m, n)
-    accumulate_block_signs(out, [plane for pair in planes for plane in pair], halves, bucket_sizes(out.size, bucket).tolist())
+    bitmaps = Bitmaps.of_bytes([plane for pair in planes for plane in pair])
+    accumulate_block_signs(out, bitmaps, halves, bucket_sizes(out.size, bucket).tolist())

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
+from flwr_robustcomp.compressors.ops import accelerator
 from flwr_robustcomp.compressors.ops.norms import array_norm, vector_norm
 from flwr_robustcomp.compressors.payload import dtype_name, working_name
 from flwr_robustcomp.errors import WireError
@@ -51,7 +51,7 @@ BAND = 1 << 18
 """So many entries of a large array are worked on at a time, so that the temporaries stay in the cache."""
 
 _SHORT = 4096
-"""Up to this length, NumPy checks or casts a vector sooner than a kernel can be called."""
+"""Up to this length, NumPy checks a vector sooner than a kernel can be called."""
 
 
 def numpy_dtype(name: str) -> np.dtype[Any]:
@@ -87,7 +87,7 @@ def narrowed(values: Values, dtype: str) -> Values:
         return values
     with np.errstate(over="ignore", invalid="ignore"):
         if dtype == "bfloat16":
-            return _cast(values.astype(np.float32, copy=False), dtype, "round_to_bfloat16")  # as torch rounds a double
+            return _cast(values.astype(np.float32, copy=False), numpy_dtype(dtype))  # as torch rounds a double
         return values.astype(numpy_dtype(dtype), copy=False)
 
 
@@ -98,17 +98,13 @@ def widened(values: Values) -> Values:
         return values
     with np.errstate(invalid="ignore"):  # a signalling NaN
         if dtype == "bfloat16":
-            return _cast(values, "float32", "widen_bfloat16")
+            return _cast(values, np.dtype(np.float32))
         return values.astype(np.float32)
 
 
-def _cast(values: Values, dtype: str, kernel_name: str) -> Values:
-    kernel = kernels.kernel(kernel_name)
-    if kernel is None or values.size <= _SHORT or not values.flags.c_contiguous:
-        return values.astype(numpy_dtype(dtype))
-    out = np.empty(values.shape, numpy_dtype(dtype))
-    kernel(kernels.address(out.view(np.uint8)), kernels.address(values.view(np.uint8)), values.size)
-    return out
+@accelerator.cast_bfloat16
+def _cast(values: Values, dtype: np.dtype[Any]) -> Values:
+    return values.astype(dtype)
 
 
 def bands(*arrays: Values) -> Iterator[tuple[Values, ...]]:

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.values import values_from_bytes
 from flwr_robustcomp.compressors.ops.norms import array_norm, wide_squares
@@ -119,12 +118,7 @@ def root_mean_squares(x: Numbers, bucket: int | None) -> npt.NDArray[np.float64]
 
 def bucket_peaks(x: Numbers, bucket: int | None) -> npt.NDArray[np.float64]:
     """Return the largest magnitude in each bucket of a finite vector, shape (n,), float64."""
-    largest = kernels.kernel(f"largest_f{8 * x.itemsize}")
-    if largest is None or x.dtype not in (np.float32, np.float64) or not x.flags.c_contiguous:
-        return np.maximum.reduceat(np.abs(x), bucket_starts(x.size, bucket)).astype(np.float64)
-    peaks = np.empty(-(-x.size // (bucket or x.size)), x.dtype)
-    largest(kernels.address(peaks), kernels.address(x), x.size, bucket or x.size)
-    return peaks.astype(np.float64)
+    return np.maximum.reduceat(np.abs(x), bucket_starts(x.size, bucket)).astype(np.float64)
 
 
 def spread(values: Numbers, bucket: int | None, start: int, stop: int) -> Numbers:
@@ -215,11 +209,13 @@ def magnitudes_of(levels: npt.NDArray[np.signedinteger], s: int, bucket: int | N
     cell = min(bucket or _PART, _PART)
     cells = []
     for start in range(0, levels.size, _PART):
-        magnitudes = np.abs(levels[start : start + _PART].astype(np.int64))
-        starts = np.arange(0, magnitudes.size, cell)
-        added = [np.add.reduceat(row, starts, dtype=np.int64) for row in (magnitudes != 0, magnitudes == s, magnitudes)]
-        added.append(np.add.reduceat(np.square(magnitudes), starts))
-        cells.append(np.column_stack([*added, np.maximum.reduceat(magnitudes, starts)]))
+        part = levels[start : start + _PART]
+        width = min(cell, part.size)
+        magnitudes = np.zeros(part.size + -part.size % width, np.int32)
+        magnitudes[: part.size] = part
+        rows = np.abs(magnitudes, out=magnitudes).reshape(-1, width)
+        added = [terms.sum(axis=1, dtype=np.int32) for terms in (rows != 0, rows == s, rows)]
+        cells.append(np.column_stack([*added, np.square(rows).sum(axis=1, dtype=np.int64), rows.max(axis=1)]))
     numbers = np.concatenate(cells)
     return Magnitudes.of_cells(numbers, bucket // cell if bucket else len(numbers))
 
@@ -297,8 +293,6 @@ def levels_at_random(x: Floats, norms: Norms, s: int, bucket: int | None, rng: n
     least, units = _units(norms)
     if least > _SINGLE and x.dtype == np.float32:
         factors = (s / units).astype(np.float32)
-        if (levels := _round(x, factors, s, bucket, rng)) is not None:
-            return levels
         scaled = np.abs(x) * spread(factors, bucket, 0, x.size)
     elif least > _DOUBLE:
         scaled = np.abs(x, dtype=np.float64) * spread(s / units, bucket, 0, x.size)
@@ -310,9 +304,6 @@ def levels_at_random(x: Floats, norms: Norms, s: int, bucket: int | None, rng: n
 def signs_at_random(x: Floats, peaks: Norms, bucket: int | None, rng: np.random.Generator) -> Levels:
     """Ternarise x: return sign(x_i) with probability |x_i| / peak, else 0; ``peaks`` holds each bucket's largest |x_i|."""
     least, units = _units(peaks)
-    if least > _SINGLE and x.dtype == np.float32:
-        if (levels := _round(x, (_STEPS / units).astype(np.float32), 0, bucket, rng)) is not None:
-            return levels
     magnitudes, ones = np.abs(x), spread(units, bucket, 0, x.size)
     if least <= _SINGLE:
         magnitudes = magnitudes.astype(np.float64)
@@ -328,25 +319,5 @@ def _units(norms: Norms) -> tuple[float, Norms]:
 
 
 def _signed(levels: npt.NDArray[np.generic], x: Floats) -> Levels:
-    signed = levels.astype(np.int16)
-    return np.negative(signed, out=signed, where=x < 0)
-
-
-def _round(x: Floats, factors: Floats, s: int, bucket: int | None, rng: np.random.Generator) -> Levels | None:
-    """Scale x by its per-bucket ``factors``, and round it stochastically to integers in [-s, s] with the C kernel.
-
-    Returns the same as the NumPy fallback, or None if the kernel cannot be used. As a special case, s = 0 means TernGrad's
-    rounding to {-1, 0, 1}; ``factors`` must then scale each bucket's largest magnitude to 2^16.
-    """
-    round_levels = kernels.kernel("round_levels")
-    if round_levels is None or not x.flags.c_contiguous:
-        return None
-    drawn = rng.integers(0, _STEPS, x.size, dtype=np.uint16)
-    levels, places, rests = np.empty(x.size, np.int16), np.empty(x.size, np.uint32), np.empty(x.size, np.float32)
-    pointers = [kernels.address(array) for array in (levels, places, rests, x, factors, drawn)]
-    undecided = round_levels(*pointers, x.size, bucket or x.size, s)
-    at = places[:undecided]
-    up = rng.random(undecided) < rests[:undecided]
-    magnitudes = np.minimum(np.abs(levels[at]) + up, max(s, 1))
-    levels[at] = np.where(x[at] < 0, -magnitudes, magnitudes)
-    return levels
+    signs = 1 - 2 * (x < 0).view(np.int8)
+    return np.asarray(levels.astype(np.int16) * signs)

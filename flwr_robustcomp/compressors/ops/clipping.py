@@ -4,63 +4,52 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.coding.masks import Floats, Mask
-
-__all__ = ["ClippedSum", "PackedBlocks"]
+from flwr_robustcomp.compressors.ops import accelerator
+from flwr_robustcomp.compressors.ops.namespace import (
+    Array,
+    Floats,
+    Mask,
+    namespace,
+    sorted_columns,
+    sum_in_order,
+    to_device,
+    to_host,
+)
+from flwr_robustcomp.compressors.ops.planes import PackedBlocks, decode
 
 _TILE = 16
-"""The C kernel sorts so many coordinates at once. It must match kernels/clipping.c."""
+"""The statistics are added up in so many lanes, as in kernels/clipping.c."""
 
-_GROUP = 16
-"""The C kernel sorts so many vectors in registers. It must match kernels/clipping.c."""
 
 _STATISTICS = 4
 """The sums that are kept of each vector x: ||x||_1, ||clip(x)||_1, ||x||_2^2 and ||x - clip(x)||_2^2."""
 
 
 @dataclass(frozen=True, slots=True)
-class PackedBlocks:
-    """Consecutive full rotation blocks of m quantised vectors, n coordinates in all, which the kernel decodes as it clips.
+class PackedWindow:
+    """Consecutive full blocks of m packed vectors, n coordinates in all, which are decoded as they are clipped.
 
     Attributes
     ----------
-    room : numpy.ndarray, shape (m, width)
-        Scratch memory. The statistics are added up as if each width of the coordinates came by itself.
-    planes : numpy.ndarray, shape (m, bits)
-        The addresses of the vectors' bitmaps of a piece; zeros for a vector that has none.
-    scales : numpy.ndarray, shape (m, blocks)
-        The factor on the levels in each block of the piece.
+    packed : PackedBlocks
+        The vectors.
+    start : int
+        The offset of the first block in them.
     touched : numpy.ndarray of bool, shape (n,)
         The other coordinates decode to zero.
-    start : int
-        The offset of the first block in the piece.
-    first_sign, seed : int
-        The piece's offset in the rotation's random signs, and their seed.
+    room : array, shape (m, width)
+        Scratch memory. The statistics are added up as if each width of the coordinates came by itself.
     """
 
-    room: Floats
-    planes: npt.NDArray[np.uintp]
-    scales: Floats
-    touched: Mask
+    packed: PackedBlocks
     start: int
-    first_sign: int
-    seed: int
-
-    MOST_BITS: ClassVar[int] = 3  # the kernel's sums of levels have 16 bits
-
-    def arguments(self) -> tuple[int, ...]:
-        """Return the last arguments of the kernel ``clipped_planes``."""
-        pointers = map(kernels.address, (self.room, self.planes, self.scales, self.touched))
-        bits = self.planes.shape[1]
-        blocks = self.scales.shape[1]
-        width = self.room.shape[1]
-        return (*pointers, bits, blocks, self.start, self.touched.size, width, self.first_sign, self.seed)
+    touched: Mask
+    room: Array
 
 
 class ClippedSum:
@@ -84,6 +73,13 @@ class ClippedSum:
     floor : float
         Where |low| and |high| are both below ``floor``, low and high are replaced by -``floor`` and ``floor``.
 
+    Attributes
+    ----------
+    sums : numpy.ndarray, shape (m, 4)
+        The `_STATISTICS` so far.
+    notes : dict
+        The accelerator's cache.
+
     Examples
     --------
     >>> import numpy as np
@@ -95,93 +91,97 @@ class ClippedSum:
     """
 
     def __init__(self, weights: Floats, unclipped: Mask, trim: int, margin: float, floor: float = 0.0) -> None:
-        m = weights.size
-        self._weights = weights
-        self._unclipped = unclipped
-        self._trim = trim
-        self._limits = np.array([margin - 1, floor], weights.dtype)
-        self._sums = np.zeros((m, _STATISTICS))
-
-        padded_count = 1 << (m - 1).bit_length()  # the kernel sorts the two halves of a power of two
-        half = max(_GROUP, padded_count // 2)
-        self._keys = np.empty((2 * half + 1, _TILE), weights.dtype)
-        self._lanes = np.empty((m, _STATISTICS, _TILE), weights.dtype)
-        pointers = map(kernels.address, (self._sums, self._keys, self._lanes, weights, unclipped, self._limits))
-        self._kernel_arguments = (*pointers, m, half, trim)
+        self.weights = weights
+        self.unclipped = unclipped
+        self.trim = trim
+        self.limits = np.array([margin - 1, floor], weights.dtype)
+        self.sums = np.zeros((weights.size, _STATISTICS))
+        self.notes: dict[str, Any] = {}
 
     def shares(self) -> npt.NDArray[np.float64]:
         """Return the fraction of each vector's l1 norm that remains after clipping, shape (m,)."""
-        norms, clipped_norms, _, _ = self._sums.T
+        norms, clipped_norms, _, _ = self.sums.T
         is_defined = (norms > 0) & (norms < np.inf)
         return np.asarray(np.divide(clipped_norms, norms, out=np.ones_like(norms), where=is_defined))
 
     def cuts(self) -> npt.NDArray[np.float64]:
         """Return each vector's relative clipping error ||x - clip(x)||_2 / ||x||_2, shape (m,)."""
-        _, _, squares, error_squares = self._sums.T
+        _, _, squares, error_squares = self.sums.T
         is_defined = (squares > 0) & (squares < np.inf)
         relative_squares = np.divide(error_squares, squares, out=np.zeros_like(squares), where=is_defined)
         return np.asarray(np.sqrt(relative_squares))
 
     def typical(self) -> npt.NDArray[np.float64]:
         """Return each vector's ||x||_2^2 / ||x||_1, shape (m,). It measures the size of the entries, and ignores zeros."""
-        norms, _, squares, _ = self._sums.T
+        norms, _, squares, _ = self.sums.T
         is_defined = (norms > 0) & (squares < np.inf)
         return np.asarray(np.divide(squares, norms, out=np.zeros_like(norms), where=is_defined))
 
-    def write(self, out: Floats, values: Floats | PackedBlocks, exempt: Mask) -> Floats:
+    def write(self, out: Array, values: Array | PackedWindow, exempt: Mask) -> Array:
         """Write the weighted sum of the rows of contiguous ``values`` to ``out``, after clipping outliers in each column.
 
         Columns marked in ``exempt`` are not clipped. The statistics on how much each row was clipped are updated. Returns each
         column's lower and upper bound, shape (2, n).
         """
-        if isinstance(values, PackedBlocks):
-            name = "clipped_planes"
-            rows = values.arguments()
-        else:
-            name = "clipped_sum"
-            rows = (kernels.address(values), out.size)
-        kernel = kernels.kernel(f"{name}_f{8 * out.itemsize}")
-        if kernel is None:
-            return self._write_with_numpy(out, np.asarray(values), exempt)
-        bounds = np.empty((2, out.size), out.dtype)
-        kernel(*map(kernels.address, (out, exempt, bounds)), *self._kernel_arguments, *rows)
-        return bounds
+        if isinstance(values, PackedWindow):
+            return _clip_packed(out, values, exempt, self)
+        return _clip_rows(out, values, exempt, self)
 
-    def _write_with_numpy(self, out: Floats, values: Floats, exempt: Mask) -> Floats:
-        bounds = self._bounds(values, exempt)
-        clipped = np.where(self._unclipped[:, None], values, np.clip(values, *bounds))
-        out.fill(0)
-        for weight, row in zip(self._weights, clipped, strict=True):
-            out += weight * row
-        self._add_statistics(values, clipped)
-        return bounds
 
-    def _bounds(self, values: Floats, exempt: Mask) -> Floats:
-        m = len(values)
-        widening, floor = self._limits
-        ascending = np.sort(values, axis=0)
-        low = ascending[self._trim]
-        high = ascending[m - 1 - self._trim]
-        magnitude = np.maximum(high, -low)
-        allowance = widening * magnitude
+@accelerator.clip_packed
+def _clip_packed(out: Array, window: PackedWindow, exempt: Mask, total: ClippedSum) -> Array:
+    m, width = window.room.shape
+    bounds = []
+    for start in range(0, len(out), width):
+        part = slice(start, min(start + width, len(out)))
+        values = window.room.reshape(-1)[: m * (part.stop - start)].reshape(m, -1)
+        decode(values, window.packed, window.start + start)
+        if not window.touched[part].all():
+            values *= to_device(window.touched[part], out)
+        bounds.append(_clip_rows(out[part], values, exempt[part], total))
+    return namespace(out).concatenate(bounds, axis=1)
 
-        widened_floor = floor + widening * floor
-        least_radius = np.where(magnitude < floor, widened_floor, 0).astype(values.dtype)
-        mostly_zero = 2 * np.count_nonzero(values, axis=0) <= m
-        least_radius[exempt | mostly_zero] = np.inf
-        lower = -np.fmax(allowance - low, least_radius)
-        upper = np.fmax(high + allowance, least_radius)
-        return np.array([lower, upper])
 
-    def _add_statistics(self, values: Floats, clipped: Floats) -> None:
-        """Add up each vector's `_STATISTICS` in the kernel's order: tile by tile within each lane, then lane by lane."""
-        m, n = values.shape
-        tiles = math.ceil(n / _TILE)
-        terms = np.zeros((m, _STATISTICS, tiles * _TILE), values.dtype)
-        terms[:, 0, :n] = abs(values)
-        terms[:, 1, :n] = abs(clipped)
-        terms[:, 2, :n] = values**2
-        terms[:, 3, :n] = (values - clipped) ** 2
-        running_sums = np.cumsum(terms.reshape(m, _STATISTICS, tiles, _TILE), axis=2)
-        for lane in range(_TILE):
-            self._sums += running_sums[:, :, -1, lane]
+@accelerator.clip_rows
+def _clip_rows(out: Array, values: Array, exempt: Mask, total: ClippedSum) -> Array:
+    xp = namespace(out)
+    bounds = _bounds(values, to_device(exempt, out), total.trim, total.limits)
+    clipped = xp.where(to_device(total.unclipped, out)[:, None], values, xp.clip(values, *bounds))
+    out[...] = 0
+    for weight, row in zip(total.weights.tolist(), clipped, strict=True):
+        out += weight * row
+    for lane in np.moveaxis(_lane_statistics(values, clipped), -1, 0):
+        total.sums += lane
+    return bounds
+
+
+def _bounds(values: Array, exempt: Array, trim: int, limits: Floats) -> Array:
+    """Return each column's lower and upper bound, shape (2, n)."""
+    xp = namespace(values)
+    m = len(values)
+    widening, floor = limits
+    ascending = sorted_columns(values)
+    low = ascending[trim]
+    high = ascending[m - 1 - trim]
+    magnitude = xp.maximum(high, -low)
+    allowance = float(widening) * magnitude
+
+    least_radius = xp.zeros_like(magnitude)
+    least_radius[magnitude < float(floor)] = float(floor + widening * floor)
+    mostly_zero = 2 * (values != 0).sum(0) <= m
+    least_radius[exempt | mostly_zero] = math.inf
+    lower = -xp.fmax(allowance - low, least_radius)
+    upper = xp.fmax(high + allowance, least_radius)
+    return xp.stack([lower, upper])
+
+
+def _lane_statistics(values: Array, clipped: Array) -> Floats:
+    """Return each vector's `_STATISTICS` in each lane, added up tile by tile; shape (m, statistics, lanes)."""
+    m, n = values.shape
+    tiles = math.ceil(n / _TILE)
+    terms = namespace(values).zeros((m, _STATISTICS, tiles * _TILE), dtype=values.dtype, device=values.device)
+    terms[:, 0, :n] = abs(values)
+    terms[:, 1, :n] = abs(clipped)
+    terms[:, 2, :n] = values**2
+    terms[:, 3, :n] = (values - clipped) ** 2
+    return to_host(sum_in_order(terms.reshape(m, _STATISTICS, tiles, _TILE)))

@@ -19,9 +19,12 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
+from flwr_robustcomp.compressors.coding.bits import count_bits, words_at
 from flwr_robustcomp.compressors.coding.masks import Doubles
 from flwr_robustcomp.compressors.coding.values import BAND, as_numpy, values_in_bytes, values_view
+from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
 from flwr_robustcomp.compressors.ops.norms import total
+from flwr_robustcomp.compressors.ops.signs import gram
 from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_dtype, working_name
 
 if TYPE_CHECKING:
@@ -32,12 +35,16 @@ __all__ = [
     "RUN",
     "Columns",
     "Reader",
+    "SignCounts",
     "Signs",
     "aligned",
+    "among_zeros",
     "as_doubles",
+    "bitmap_counts",
     "column_blocks",
     "decoded_products",
     "decoded_rows",
+    "dense_counts",
     "dense_dots",
     "dense_products",
     "energies_of_runs",
@@ -47,6 +54,7 @@ __all__ = [
     "read_rounded",
     "runs_of",
     "scale_of",
+    "sign_products",
 ]
 
 # -- columns -------------------------------------------------------------------------------------------------------------------
@@ -338,3 +346,61 @@ def _runs(rows: Tensor, chosen: npt.NDArray[np.intp] | None) -> Tensor:
         return rows
     index = (chosen[:, None] * RUN + np.arange(RUN)).reshape(-1)
     return rows[:, torch.from_numpy(index[index < rows.shape[1]])]
+
+
+def sign_products(signs: Signs, chosen: npt.NDArray[np.intp] | None = None, *, rows: int | None = None) -> Doubles:
+    """Return the symmetric float64 Gram matrix of m scaled sign vectors, shape (m, m).
+
+    Parameters
+    ----------
+    chosen : numpy.ndarray of int, optional
+        The indices of sampled runs of 64 coordinates, from which the matrix is estimated. By default it is exact.
+    rows : int, optional
+        Compute only the first ``rows`` rows and columns; the other entries are undefined.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.compressors.ops.columns import Signs, sign_products
+    >>> sign_products(Signs(np.array([[1.0], [2.0]]), [3], [bytes([0b111]), bytes([0b110])])).tolist()
+    [[3.0, 2.0], [2.0, 12.0]]
+    """
+    if chosen is not None:
+        return sign_products(_at_runs(signs, chosen), rows=rows) * scale_of(sum(signs.sizes), chosen)
+    minus = None if signs.minus is None else Bitmaps.of_bytes(signs.minus)
+    return gram(Bitmaps.of_bytes(signs.plus), minus, signs.scales, signs.sizes, rows)
+
+
+def _at_runs(signs: Signs, chosen: npt.NDArray[np.intp]) -> Signs:
+    """Cut the sign vectors into runs of 64 coordinates, and keep those with indices in ``chosen``, in ascending order."""
+    d, begins, runs = sum(signs.sizes), np.cumsum([0, *signs.sizes[:-1]]), np.sort(chosen)
+    edges = np.union1d(runs * RUN, begins[np.isin(begins // RUN, runs)])  # starts of the sampled parts of blocks
+    stops = np.minimum(np.append(edges[1:], d), (edges // RUN + 1) * RUN)
+    blocks = np.searchsorted(begins, edges, side="right") - 1
+    first = np.flatnonzero(np.diff(blocks, prepend=-1))
+    plus, minus = (None if side is None else [words_at(body, runs) for body in side] for side in (signs.plus, signs.minus))
+    return Signs(signs.scales[:, blocks[first]], np.add.reduceat(stops - edges, first).tolist(), plus or [], minus)
+
+
+# -- counts of signs -----------------------------------------------------------------------------------------------------------
+
+SignCounts = tuple[int, int, int]
+"""The numbers of (negative, zero, positive) entries in a vector; -0.0 counts as zero."""
+
+
+def dense_counts(values: Tensor) -> SignCounts:
+    """Count the negative, zero and positive entries of a finite vector."""
+    positive, non_zero = int((values > 0).sum()), int(torch.count_nonzero(values))
+    return non_zero - positive, values.numel() - non_zero, positive
+
+
+def bitmap_counts(bitmap: bytes, d: int) -> SignCounts:
+    """Count the (negative, zero, positive) entries of d packed signs. Bit 1 is +1, bit 0 is -1; padding bits must be 0."""
+    positive = count_bits(bitmap)
+    return d - positive, 0, positive
+
+
+def among_zeros(counts: SignCounts, d: int) -> SignCounts:
+    """Extend the sign counts of a sparse vector's stored values to all d entries, counting the rest as zeros."""
+    negative, _, positive = counts
+    return negative, d - negative - positive, positive

@@ -14,23 +14,21 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.payload import working_dtype
+from flwr_robustcomp._internal.lazy import torch
+from flwr_robustcomp.compressors.ops import accelerator
+from flwr_robustcomp.compressors.ops.namespace import (
+    Array,
+    Doubles,
+    Floats,
+    astype,
+    namespace,
+    to_device,
+    to_host,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = [
-    "NORM_ORDERS",
-    "array_norm",
-    "in_units",
-    "magnitudes",
-    "squares",
-    "total",
-    "vector_norm",
-    "wide_magnitudes",
-    "wide_squares",
-]
 
 _BLOCK = 1 << 16
 """Long rows are summed this many columns at a time, to fit a core's cache. It fixes the rounding, so must not change."""
@@ -47,52 +45,47 @@ _FEW = 512
 _TINY = 1e-30
 """A float32 sum of squares is redone in float64 unless the mean square exceeds this, since squares below 1e-38 underflow."""
 
-_SINGLE, _DOUBLE = np.dtype(np.float32), np.dtype(np.float64)
 
-Rows = npt.NDArray[np.floating]
-Sums = npt.NDArray[np.float64]
-
-
-def magnitudes(rows: Rows) -> Sums:
+def magnitudes(rows: Array) -> Doubles:
     """Return the l1 norm of each row of a matrix of shape (k, d), as shape (k,).
 
     Each result is independent of the other rows. It is finite exactly if all entries are and the sum fits in float64. float32
     is summed 64 entries at a time before widening, which halves the cost. The relative error is at most 4e-7, and far smaller
     for long rows.
     """
-    if rows.dtype != _SINGLE or rows.shape[1] <= _FEW:
+    if rows.itemsize != 4 or rows.shape[1] <= _FEW:
         return wide_magnitudes(rows)
-    sums = _sums(rows, np.abs, _SINGLE)
+    sums = _sums(rows, 1, False)
     if not sums.max(initial=0.0) < math.inf:
         doubtful = ~np.isfinite(sums)
-        sums[doubtful] = wide_magnitudes(rows[doubtful])
+        sums[doubtful] = wide_magnitudes(rows[to_device(doubtful, rows)])
     return sums
 
 
-def squares(rows: Rows) -> Sums:
+def squares(rows: Array) -> Doubles:
     """Return the squared l2 norm of each row of a matrix of shape (k, d), as shape (k,).
 
     Accuracy is as for `magnitudes` at any scale: rows whose squares overflow or underflow in float32 are summed in float64.
     """
-    if rows.dtype != _SINGLE or rows.shape[1] <= _FEW:
+    if rows.itemsize != 4 or rows.shape[1] <= _FEW:
         return wide_squares(rows)
-    sums = _sums(rows, np.square, _SINGLE)
+    sums = _sums(rows, 2, False)
     if (doubtful := ~((sums > rows.shape[1] * _TINY) & np.isfinite(sums))).any():
-        sums[doubtful] = wide_squares(rows[doubtful])
+        sums[doubtful] = wide_squares(rows[to_device(doubtful, rows)])
     return sums
 
 
-def wide_magnitudes(rows: Rows) -> Sums:
+def wide_magnitudes(rows: Array) -> Doubles:
     """Return the l1 norm of each row, summed entirely in float64."""
-    return _sums(rows, np.abs, _DOUBLE)
+    return _sums(rows, 1, True)
 
 
-def wide_squares(rows: Rows) -> Sums:
+def wide_squares(rows: Array) -> Doubles:
     """Return the squared l2 norm of each row, summed entirely in float64; infinite on overflow."""
-    return _sums(rows, np.square, _DOUBLE)
+    return _sums(rows, 2, True)
 
 
-def total(values: npt.NDArray[np.float64]) -> Sums:
+def total(values: npt.NDArray[np.float64]) -> Doubles:
     """Sum a float64 array over its first axis in a fixed pairwise order, which gives the same bits on every machine.
 
     Examples
@@ -102,53 +95,47 @@ def total(values: npt.NDArray[np.float64]) -> Sums:
     >>> total(np.array([[1.0, 2.0], [3.0, 4.0], [5.0, 6.0]])).tolist()
     [9.0, 12.0]
     """
-    sums: Sums = _fold(values[None].copy())[0]
+    sums: Doubles = _fold(values[None].copy())[0]
     return sums
 
 
-def _sums(rows: Rows, of: np.ufunc, dtype: np.dtype[np.floating]) -> Sums:
-    """Return the row sums of ``of(rows)``: groups of 64 entries are summed in ``dtype``, and the groups in float64."""
-    k, d = rows.shape
-    name = f"{'wide_' if dtype is _DOUBLE else ''}{'magnitudes' if of is np.abs else 'squares'}_f{8 * rows.itemsize}"
-    if rows.flags.c_contiguous and (kernel := kernels.kernel(name)) is not None:
-        sums, parts = np.empty(k), np.empty(d // _SHORT + _SHORT)
-        kernel(kernels.address(sums), kernels.address(parts), kernels.address(rows), k, d)
-        return sums
-    return _sums_with_numpy(rows, of, dtype)
-
-
+@accelerator.row_sums
 @np.errstate(over="ignore", under="ignore")
-def _sums_with_numpy(rows: Rows, of: np.ufunc, dtype: np.dtype[np.floating]) -> Sums:
+def _sums(rows: Array, power: int, wide: bool) -> Doubles:
+    """Return the row sums of |x|^power. Groups of 64 entries are summed in float32 unless ``wide``, and then in float64."""
+    xp = namespace(rows)
     k, d = rows.shape
     step = max(1, _ENTRIES // max(1, d))  # rows at a time
     if k > step:
-        return np.concatenate([_sums(rows[first : first + step], of, dtype) for first in range(0, k, step)])
+        return np.concatenate([_sums(rows[first : first + step], power, wide) for first in range(0, k, step)])
+    of = xp.abs if power == 1 else xp.square
     whole = d - d % _SHORT
-    parts = np.empty((whole // _SHORT + d % _SHORT, k))
-    buffer = np.empty(k * min(_BLOCK, whole), dtype)
+    parts = xp.empty((k, whole // _SHORT + d % _SHORT), dtype=xp.float64, device=rows.device)
+    buffer = xp.empty(k * min(_BLOCK, whole), dtype=xp.float64 if wide else xp.float32, device=rows.device)
     for start in range(0, whole, _BLOCK):
         taken = rows[:, start : min(start + _BLOCK, whole)]
-        made = buffer[: taken.size].reshape(taken.shape)
-        if taken.dtype == dtype:
-            of(taken, out=made)
+        terms = buffer[: k * taken.shape[1]].reshape(taken.shape)
+        if taken.dtype == terms.dtype:
+            of(taken, out=terms)
         else:
-            made[:] = taken
-            of(made, out=made)
-        first, count = start // _SHORT, taken.shape[1] // _SHORT
-        parts[first : first + count] = _fold(made.reshape(k, _SHORT, count)).T
-    parts[whole // _SHORT :] = of(rows[:, whole:].astype(np.float64)).T
-    return total(parts)
+            terms[...] = taken
+            of(terms, out=terms)
+        first = start // _SHORT
+        count = taken.shape[1] // _SHORT
+        parts[:, first : first + count] = _fold(terms.reshape(k, _SHORT, count))
+    parts[:, whole // _SHORT :] = of(astype(rows[:, whole:], xp.float64))
+    return to_host(_fold(parts)).copy()
 
 
-def _fold(x: npt.NDArray[np.floating]) -> npt.NDArray[np.floating]:
+def _fold(x: Array) -> Array:
     """Sum x, shape (k, n, ...), pairwise over its second axis; overwrites x."""
     n = x.shape[1]
     if not n:
-        return np.zeros(x.shape[:1] + x.shape[2:], x.dtype)
+        return x.sum(1)
     half = 1 << (n - 1).bit_length() >> 1  # the largest power of two below n
     while half:
         lower = x[:, : n - half]
-        np.add(lower, x[:, half:n], out=lower)
+        lower += x[:, half:n]
         n, half = half, half >> 1
     return x[:, 0]
 
@@ -180,7 +167,7 @@ def vector_norm(x: Tensor, order: float) -> float:
         return float(max(map(abs, flat.aminmax())))
     if order == 2 and flat.element_size() == 2 and flat.numel() > _ENTRIES:
         return math.hypot(*(vector_norm(flat[start : start + _ENTRIES], 2) for start in range(0, len(flat), _ENTRIES)))
-    return array_norm(flat.to(working_dtype(flat.dtype)).cpu().numpy(), order)
+    return array_norm(to_host(flat if flat.dtype == torch.float64 else flat.float()), order)
 
 
 def array_norm(x: npt.NDArray[np.floating], order: float = 2) -> float:
@@ -190,20 +177,22 @@ def array_norm(x: npt.NDArray[np.floating], order: float = 2) -> float:
     if order == 1:
         return _sum(x, np.abs)
     norm = math.sqrt(_sum(x, np.square))
-    if x.dtype != _DOUBLE or _SQUARABLE[0] < norm < _SQUARABLE[1]:
+    if x.itemsize != 8 or _SQUARABLE[0] < norm < _SQUARABLE[1]:
         return norm
     peak = _largest(x)
     return peak * math.sqrt(_sum(x / peak, np.square)) if 0 < peak < math.inf else norm
 
 
-def _largest(x: npt.NDArray[np.floating]) -> float:
+@accelerator.largest
+def _largest(x: Floats) -> float:
     """Return max |x_j|, or NaN if x contains a NaN."""
-    kernel = kernels.kernel(f"largest_f{8 * x.itemsize}") if x.flags.c_contiguous else None
-    if kernel is None:
-        return max(abs(float(x.max(initial=0.0))), abs(float(x.min(initial=0.0))))
-    largest = np.zeros(1, x.dtype)
-    kernel(kernels.address(largest), kernels.address(x), x.size, x.size)
-    return float(largest[0])
+    return max(abs(float(x.max(initial=0.0))), abs(float(x.min(initial=0.0))))
+
+
+@accelerator.short_squares
+@np.errstate(over="ignore", under="ignore")
+def _short_squares(x: Floats) -> float:
+    return float(total(np.square(x.astype(np.float64))))
 
 
 def _sum(x: npt.NDArray[np.floating], of: np.ufunc) -> float:
@@ -211,14 +200,10 @@ def _sum(x: npt.NDArray[np.floating], of: np.ufunc) -> float:
     if x.size > _LONG:
         return float((wide_magnitudes if of is np.abs else wide_squares)(x[None])[0])
     if x.size > _SHORT_VECTOR:
-        if of is np.square and x.dtype in (_SINGLE, _DOUBLE) and x.flags.c_contiguous:
-            kernel = kernels.kernel(f"folded_squares_f{8 * x.itemsize}")
-            if kernel is not None:
-                result = np.empty(1)
-                kernel(kernels.address(result), kernels.address(x), x.size)
-                return float(result[0])
+        if of is np.square:
+            return _short_squares(x)
         with np.errstate(over="ignore", under="ignore"):
-            return float(total(of(x.astype(np.float64))))
+            return float(total(np.abs(x.astype(np.float64))))
     entries = x.tolist()
     terms = map(abs, entries) if of is np.abs else map(operator.mul, entries, entries)
     try:

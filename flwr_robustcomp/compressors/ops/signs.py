@@ -12,46 +12,30 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from itertools import pairwise
+from typing import cast
 
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
-from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors.coding.bits import bitmap_rows, count_bits, packed_size, words_at
-from flwr_robustcomp.compressors.ops.columns import RUN, Signs, scale_of
+from flwr_robustcomp.compressors.ops import accelerator
+from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps, blocks_in
+from flwr_robustcomp.compressors.ops.namespace import (
+    Array,
+    Doubles,
+    Floats,
+    Integers,
+    contiguous,
+    count_bits,
+    namespace,
+    sum_in_order,
+    to_device,
+    to_host,
+)
 from flwr_robustcomp.compressors.ops.norms import total
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-__all__ = [
-    "GROUP",
-    "PIECE",
-    "Pieces",
-    "SignCounts",
-    "accumulate_block_signs",
-    "accumulate_signs",
-    "alike",
-    "among_zeros",
-    "bitmap_counts",
-    "clear_beyond",
-    "codes_of",
-    "dense_counts",
-    "sign_dots",
-    "sign_products",
-    "signed_sums",
-    "subset_sums",
-    "words_of",
-]
 
 PIECE = 4096
 """Inner products of sign vectors are summed this many coordinates at a time. It fixes the rounding, so it must not change."""
-
-Integers = npt.NDArray[np.int64]
-Words = npt.NDArray[np.uint64]
-Bytes = npt.NDArray[np.uint8]
 
 
 @dataclass(frozen=True)
@@ -89,6 +73,11 @@ class Pieces:
     def __len__(self) -> int:
         return self.blocks.size
 
+    @property
+    def sizes(self) -> list[int]:
+        """The sizes of the blocks."""
+        return cast("list[int]", self.by_block(np.diff(self.starts)).tolist())
+
     def by_block(self, counts: npt.NDArray[np.integer]) -> Integers:
         """Sum the rows of ``counts`` by block. Each block of coordinates is cut into pieces, and each piece has one row."""
         first = np.flatnonzero(np.diff(self.blocks, prepend=-1))
@@ -115,48 +104,6 @@ def alike(sizes: Sequence[int], most: int) -> Iterator[tuple[int, int, int, int]
         block, start = block + count, start + count * size
 
 
-def words_of(bitmaps: Bytes, start: int, size: int, count: int) -> Words:
-    """Read ``count`` consecutive blocks of ``size`` bits from each of k bitmaps, beginning at bit ``start``.
-
-    Each block is zero-padded to whole uint64 words, so the result has shape (k, count, ceil(size / 64)).
-    """
-    rows = bitmaps[:, start // 8 : packed_size(start + size * count)]
-    if start % 8:  # only after a block of fewer than eight coordinates
-        bits = np.unpackbits(rows, axis=1, bitorder="little")[:, start % 8 :][:, : size * count]
-        rows = np.packbits(bits, axis=1, bitorder="little")
-    blocks = rows.reshape(len(rows), count, -1)
-    return clear_beyond(np.pad(blocks, ((0, 0), (0, 0), (0, -blocks.shape[2] % 8))).view(np.uint64), size)
-
-
-def clear_beyond(words: Words, size: int) -> Words:
-    """Zero all but the first ``size`` bits in each row (last axis) of the uint64 array ``words``, in place, and return it."""
-    if size % 64:
-        words[..., -1] &= np.uint64((1 << size % 64) - 1)
-    return words
-
-
-SignCounts = tuple[int, int, int]
-"""The numbers of (negative, zero, positive) entries in a vector; -0.0 counts as zero."""
-
-
-def dense_counts(values: Tensor) -> SignCounts:
-    """Count the negative, zero and positive entries of a finite vector."""
-    positive, non_zero = int((values > 0).sum()), int(torch.count_nonzero(values))
-    return non_zero - positive, values.numel() - non_zero, positive
-
-
-def bitmap_counts(bitmap: bytes, d: int) -> SignCounts:
-    """Count the (negative, zero, positive) entries of d packed signs. Bit 1 is +1, bit 0 is -1; padding bits must be 0."""
-    positive = count_bits(bitmap)
-    return d - positive, 0, positive
-
-
-def among_zeros(counts: SignCounts, d: int) -> SignCounts:
-    """Extend the sign counts of a sparse vector's stored values to all d entries, counting the rest as zeros."""
-    negative, _, positive = counts
-    return negative, d - negative - positive, positive
-
-
 # Weighted sums of packed signs, without unpacking a vector: the same bits on every processor.
 #
 # Vectors are taken in groups of eight. At each coordinate a group's signs form one byte, which indexes a table of the 256 sums
@@ -168,15 +115,13 @@ GROUP = 8
 """Sign vectors are added this many at a time: their bits at one coordinate form a byte, which indexes a table of sums."""
 
 _THIRD = 3
-"""NumPy sums the weights of eight sign vectors in groups of this many (3 + 3 + 2), to round exactly as the C kernel does."""
+"""The weights of eight sign vectors are summed in groups of this many (3 + 3 + 2), to round exactly as the C kernel does."""
 
 _COORDINATES = 1 << 17
-"""Coordinates processed at a time when NumPy sums sign vectors; it balances call overhead against cache size."""
+"""Coordinates processed at a time in a sum of sign vectors; it balances call overhead against cache size."""
 
 _STEPS = ((7, 0x00AA00AA00AA00AA), (14, 0x0000CCCC0000CCCC), (28, 0x00000000F0F0F0F0))
 """Shifts and masks that transpose 8 x 8 bits in a word (Warren, Hacker's Delight, section 7-3)."""
-
-Floats = npt.NDArray[np.floating]
 
 
 def accumulate_signs(out: Floats, bitmaps: Sequence[bytes], weights: Floats) -> None:
@@ -185,58 +130,46 @@ def accumulate_signs(out: Floats, bitmaps: Sequence[bytes], weights: Floats) -> 
     Each bitmap has ceil(d / 8) bytes, with bit 1 for +1 and bit 0 for -1. ``weights`` has shape (m,). The rounding error is at
     most (m / 8 + 8) eps sum_i |w_i|, where eps is the machine epsilon of ``out``.
     """
-    accumulate_block_signs(out, bitmaps, weights[:, None], [out.size])
+    if len(bitmaps):
+        accumulate_block_signs(out, Bitmaps.of_bytes(bitmaps), weights[:, None], [out.size])
 
 
-def accumulate_block_signs(out: Floats, bitmaps: Sequence[bytes], weights: Floats, sizes: Sequence[int]) -> None:
+def accumulate_block_signs(out: Array, bitmaps: Bitmaps, weights: Floats, sizes: Sequence[int]) -> None:
     """Add m packed sign vectors to ``out`` like `accumulate_signs`, but with one weight per vector and block.
 
     ``sizes`` gives the n consecutive blocks and sums to d. ``weights`` has shape (m, n).
     """
-    if not len(bitmaps):
-        return
-    by_block = np.ascontiguousarray(weights.T, out.dtype)  # (n, m)
-    ends = np.cumsum(sizes, dtype=np.int64)
-    add = kernels.kernel(f"add_signs_f{8 * out.itemsize}")
-    if add is None or not out.flags.c_contiguous:
-        _add(out, bitmaps, by_block, ends)
-        return
-    bodies = kernels.addresses(bitmaps)
-    kernels.in_parts(
-        lambda start, stop: add(
-            kernels.address(out), start, stop, bodies, len(bitmaps), kernels.address(by_block), kernels.address(ends), ends.size
-        ),
-        out.size,
-        steps=out.size * len(bitmaps) // GROUP,
-    )
+    _add(out, bitmaps, np.ascontiguousarray(weights.T, f"f{out.itemsize}"), np.cumsum(sizes, dtype=np.int64))
 
 
-def _add(out: Floats, bitmaps: Sequence[bytes], weights: Floats, ends: npt.NDArray[np.int64]) -> None:
-    """Add m sign bitmaps to ``out`` in NumPy; ``weights[j, i]`` scales bitmap i in block j, which ends at index ``ends[j]``."""
-    for first in range(0, len(bitmaps), GROUP):
-        group = bitmap_rows(bitmaps[first : first + GROUP])
-        sums = signed_sums(weights[:, first : first + GROUP])  # (n, 256)
-        for start in range(0, out.size, _COORDINATES):
-            stop = min(start + _COORDINATES, out.size)
-            codes = codes_of(group[:, start // 8 : packed_size(stop)])[: stop - start]
-            first_piece, last = np.searchsorted(ends, [start, stop - 1], side="right")
-            if first_piece < last:
-                inside = np.diff(np.minimum(ends[first_piece : last + 1], stop), prepend=start)
-                codes = codes + np.repeat(np.arange(0, sums.shape[1] * inside.size, sums.shape[1]), inside)
-            out[start:stop] += sums[first_piece : last + 1].reshape(-1).take(codes)
+@accelerator.add_signs
+def _add(out: Array, bitmaps: Bitmaps, weights: Floats, ends: Integers) -> None:
+    """Add m sign bitmaps to ``out``; ``weights[j, i]`` scales bitmap i in block j, which ends at index ``ends[j]``."""
+    xp = namespace(out)
+    for start in range(0, len(out), _COORDINATES):
+        stop = min(start + _COORDINATES, len(out))
+        first_block, last_block = np.searchsorted(ends, [start, stop - 1], side="right")
+        blocks = slice(first_block, last_block + 1)
+        inside = np.diff(np.minimum(ends[blocks], stop), prepend=start)
+        tables = to_device(np.repeat(np.arange(inside.size), inside), out)
+        for first in range(0, len(bitmaps), GROUP):
+            group = slice(first, first + GROUP)
+            sums = signed_sums(to_device(weights[blocks, group], out))  # (blocks, 256)
+            codes = codes_of(bitmaps.take(group).stacked(start // 8, (stop + 7) // 8))[: stop - start]
+            out[start:stop] += xp.take(sums, tables * sums.shape[1] + codes)
 
 
-def signed_sums(weights: Floats) -> Floats:
+def signed_sums(weights: Array) -> Array:
     """For each row of k <= 8 weights, return all 2**k sums of +-w_i; sum j has +w_i if bit i of j is set, else -w_i."""
     return _sums(weights, -weights)
 
 
-def subset_sums(weights: Floats) -> Floats:
+def subset_sums(weights: Array) -> Array:
     """For each row of k <= 8 weights, return the sums of all 2**k subsets; sum j includes w_i if bit i of j is set."""
-    return _sums(weights, np.zeros_like(weights))
+    return _sums(weights, namespace(weights).zeros_like(weights))
 
 
-def _sums(if_set: Floats, if_clear: Floats) -> Floats:
+def _sums(if_set: Array, if_clear: Array) -> Array:
     """For each row, return all 2**k sums that take term i from column i of either ``if_set`` or ``if_clear``, both (n, k).
 
     Sum j uses ``if_set`` where bit i of j is set. Terms are added in groups of three, to round as the C kernel does.
@@ -249,26 +182,28 @@ def _sums(if_set: Floats, if_clear: Floats) -> Floats:
     return partial_sums
 
 
-def _in_order(if_set: Floats, if_clear: Floats) -> Floats:
+def _in_order(if_set: Array, if_clear: Array) -> Array:
     """For each row, return all 2**k sums that take term i from column i of either ``if_set`` or ``if_clear``, both (n, k).
 
     Sum j uses ``if_set`` where bit i of j is set. Terms are added from left to right.
     """
-    sums = np.stack([if_clear[:, 0], if_set[:, 0]], axis=1)
+    xp = namespace(if_set)
+    sums = xp.stack([if_clear[:, 0], if_set[:, 0]], 1)
     for with_bit, without in zip(if_set.T[1:], if_clear.T[1:], strict=True):
-        sums = np.concatenate([sums + without[:, None], sums + with_bit[:, None]], axis=1)
+        sums = xp.concatenate([sums + without[:, None], sums + with_bit[:, None]], axis=1)
     return sums
 
 
-def codes_of(group: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint8]:
+def codes_of(group: Array) -> Array:
     """Transpose k <= 8 bitmaps, shape (k, ...), to one byte per coordinate, whose bit i comes from bitmap i."""
+    xp = namespace(group)
     group = group.reshape(len(group), -1)
-    columns = np.zeros((group.shape[1], GROUP), np.uint8)
+    columns = xp.zeros((group.shape[1], GROUP), dtype=xp.uint8, device=group.device)
     columns[:, : len(group)] = group.T
-    words = columns.view("<u8")[:, 0]
+    words = columns.view(xp.int64)[:, 0]
     for shift, mask in _STEPS:
-        swapped = (words ^ words >> np.uint64(shift)) & np.uint64(mask)
-        words ^= swapped ^ swapped << np.uint64(shift)
+        swapped = (words ^ words >> shift) & mask
+        words ^= swapped ^ swapped << shift
     return columns.reshape(-1)
 
 
@@ -277,16 +212,9 @@ def codes_of(group: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint8]:
 # The 16 signed sums ((+-x_1 +- x_2) +- x_3) +- x_4 of every four coordinates are tabulated once for all vectors. The 16 terms
 # of a 64-bit word are added pairwise, upper half to lower half. A piece's words are added in order, and pieces by `total`.
 
-_QUARTETS = 16
-"""The number of 4-bit groups in a uint64. An inner product with a sign bitmap makes one table lookup per group."""
 
-_SHIFTS = np.arange(0, 64, 4, dtype=np.uint64)
-
-Doubles = npt.NDArray[np.float64]
-
-
-def sign_dots(bitmaps: Sequence[bytes], x: Doubles, sizes: Sequence[int]) -> Doubles:
-    """Return the inner products of m sign bitmaps with the dense vector x, separately on n coordinate blocks, shape (m, n).
+def sign_dots(bitmaps: Bitmaps, x: Array, sizes: Sequence[int]) -> Doubles:
+    """Return the inner products of m sign bitmaps with the float64 vector x, separately on n blocks, shape (m, n).
 
     Each bitmap has ceil(d / 8) bytes, with bit 1 for +1 and bit 0 for -1. ``sizes`` gives the n consecutive blocks and sums to
     d. The rounding error is at most (70 + log2 d) 2^-53 sum_j |x_j|.
@@ -294,131 +222,87 @@ def sign_dots(bitmaps: Sequence[bytes], x: Doubles, sizes: Sequence[int]) -> Dou
     Examples
     --------
     >>> import numpy as np
-    >>> from flwr_robustcomp.compressors.ops.signs import sign_dots
-    >>> sign_dots([bytes([0b101])], np.array([1.0, 2.0, 4.0]), [2, 1]).tolist()
+    >>> from flwr_robustcomp.compressors.ops.signs import Bitmaps, sign_dots
+    >>> sign_dots(Bitmaps.of_bytes([bytes([0b101])]), np.array([1.0, 2.0, 4.0]), [2, 1]).tolist()
     [[-1.0, 4.0]]
     """
-    pieces, m = Pieces.of(sizes), len(bitmaps)
-    x = np.ascontiguousarray(x)
-    piece_dots = np.zeros((len(pieces), m))
-    if (dot := kernels.kernel("dot_signs")) is None:
-        _dot_with_numpy(piece_dots, bitmaps, x, pieces)
-    else:
-        place, bodies = kernels.address, kernels.addresses(bitmaps)
-        kernels.in_parts(
-            lambda first, last: dot(place(piece_dots), first, last, bodies, m, place(x), place(pieces.starts)),
-            len(pieces),
-            steps=m * x.size // 4,
-            unit=1,
-        )
+    pieces = Pieces.of(sizes)
+    piece_dots = _piece_dots(contiguous(x), bitmaps, pieces)
     if len(pieces) > len(sizes):
         ends = np.searchsorted(pieces.blocks, np.arange(1, len(sizes)))
         piece_dots = np.stack([total(part) for part in np.split(piece_dots, ends)])
     return np.ascontiguousarray(piece_dots.T)
 
 
-def _dot_with_numpy(out: Doubles, bitmaps: Sequence[bytes], x: Doubles, pieces: Pieces) -> None:
-    """Add the inner products of m sign bitmaps with x to ``out``, one row per coordinate range in ``pieces``, with NumPy."""
-    if not bitmaps:
-        return
-    rows = bitmap_rows(bitmaps)
-    for out_row, start, stop in zip(out, pieces.starts[:-1].tolist(), pieces.starts[1:].tolist(), strict=True):
-        words = words_of(rows, start, stop - start, 1)[:, 0]  # (m, words)
-        padded = np.zeros(64 * words.shape[1])
+@accelerator.piece_dots
+def _piece_dots(x: Array, bitmaps: Bitmaps, pieces: Pieces) -> Doubles:
+    """Return the inner products of m sign bitmaps with x in each of the p pieces, shape (p, m)."""
+    xp = namespace(x)
+    rows = bitmaps.stacked()
+    m = len(rows)
+    dots = np.zeros((len(pieces), m))
+    for piece, (start, stop) in enumerate(pairwise(pieces.starts.tolist())):
+        packed = blocks_in(rows, start, stop - start, 1).reshape(m, -1)
+        padded = xp.zeros(8 * packed.shape[1], dtype=x.dtype, device=x.device)
         padded[: stop - start] = x[start:stop]
-        sums = signed_sums(padded.reshape(-1, 4)).reshape(-1)  # 16 for each four coordinates
-        for word, codes in enumerate(words.T):
-            places = (codes[:, None] >> _SHIFTS & np.uint64(15)).astype(np.intp) + 16 * np.arange(_QUARTETS)
-            terms = sums[256 * word : 256 * (word + 1)].take(places)  # (m, 16)
-            while terms.shape[1] > 1:
-                half = terms.shape[1] // 2
-                terms = terms[:, :half] + terms[:, half:]
-            out_row += terms[:, 0]
+        sums = signed_sums(padded.reshape(-1, 4))  # 16 for each four coordinates
+        codes = xp.stack([packed & 15, packed >> 4], 2).reshape(m, -1)
+        terms = xp.take(sums, 16 * xp.arange(len(sums), device=x.device) + codes).reshape(m, -1, 16)  # (m, words, 16)
+        for half in (8, 4, 2, 1):
+            terms = terms[..., :half] + terms[..., half:]
+        dots[piece] += to_host(sum_in_order(terms))[:, 0]
+    return dots
 
 
-_TILE = 3
-"""The C kernel computes the Gram matrix of sign vectors in square tiles with this many rows and columns."""
+def rounded_dots(bitmaps: Bitmaps, x: Floats, sizes: Integers) -> Doubles:
+    """Return `sign_dots` for a NumPy vector x rounded to 12 bits in each block, which is several times as fast.
 
-_ROOM = 4 * PIECE // 64
-"""The scratch space per vector, in 64-bit words, of the C kernel that computes the Gram matrix of sign vectors."""
+    A rotated block has no outliers, so a cosine changes by about 0.001 / sqrt(d): a thousandth of what chance does.
+    """
+    peaks = np.maximum.reduceat(abs(x), np.cumsum(sizes) - sizes)
+    units = np.maximum(peaks / 2047, np.finfo(x.dtype).tiny)
+    rounded = np.rint(x / np.repeat(units, sizes)).astype(np.int16)
+    return np.asarray(_integer_dots(rounded, bitmaps, sizes) * units)
+
+
+@accelerator.integer_dots
+def _integer_dots(x: npt.NDArray[np.int16], bitmaps: Bitmaps, sizes: Integers) -> Doubles:
+    return sign_dots(bitmaps, x.astype(np.float64), sizes.tolist())
+
 
 _WORDS = 512
-"""To compute a Gram matrix, NumPy compares this many 64-bit words of each sign bitmap at once: 0.8 MB for 200 vectors."""
+"""To compute a Gram matrix, this many 64-bit words of each sign bitmap are compared at once: 0.8 MB for 200 vectors."""
 
 
-def sign_products(signs: Signs, chosen: npt.NDArray[np.intp] | None = None, *, rows: int | None = None) -> Doubles:
-    """Return the symmetric float64 Gram matrix of m scaled sign vectors, shape (m, m).
+def gram(plus: Bitmaps, minus: Bitmaps | None, scales: Doubles, sizes: Sequence[int], rows: int | None = None) -> Doubles:
+    """Return the symmetric Gram matrix of m scaled sign vectors, shape (m, m).
 
-    Parameters
-    ----------
-    chosen : numpy.ndarray of int, optional
-        The indices of sampled runs of 64 coordinates, from which the matrix is estimated. By default it is exact.
-    rows : int, optional
-        Compute only the first ``rows`` rows and columns; the other entries are undefined.
-
-    Examples
-    --------
-    >>> import numpy as np
-    >>> from flwr_robustcomp.compressors.ops.columns import Signs
-    >>> from flwr_robustcomp.compressors.ops.signs import sign_products
-    >>> sign_products(Signs(np.array([[1.0], [2.0]]), [3], [bytes([0b111]), bytes([0b110])])).tolist()
-    [[3.0, 2.0], [2.0, 12.0]]
+    ``plus`` and ``minus`` mark the positive and the negative entries; without ``minus``, no entry is zero. ``scales`` has one
+    for each vector and each block of these ``sizes``. With ``rows``, only so many rows and columns are defined.
     """
-    if chosen is not None:
-        return sign_products(_at_runs(signs, chosen), rows=rows) * scale_of(sum(signs.sizes), chosen)
-    m, n = signs.scales.shape
-    products = np.zeros((m, m))
-    scales = np.ascontiguousarray(signs.scales.T) if n > 1 else np.ones((1, m))  # (n, m)
-    _add_pairs(products, signs, scales, Pieces.of(signs.sizes), m if rows is None else rows)
+    m, n = scales.shape
+    by_block = np.ascontiguousarray(scales.T) if n > 1 else np.ones((1, m))  # (n, m)
+    products = _upper_gram(plus, minus, by_block, Pieces.of(sizes), m if rows is None else rows)
     if n == 1:
-        products *= signs.scales
-        products *= signs.scales[:, 0]
+        products *= scales
+        products *= scales[:, 0]
     return np.asarray(np.triu(products) + np.triu(products, 1).T)
 
 
-def _at_runs(signs: Signs, chosen: npt.NDArray[np.intp]) -> Signs:
-    """Cut the sign vectors into runs of 64 coordinates, and keep those with indices in ``chosen``, in ascending order."""
-    d, begins, runs = sum(signs.sizes), np.cumsum([0, *signs.sizes[:-1]]), np.sort(chosen)
-    edges = np.union1d(runs * RUN, begins[np.isin(begins // RUN, runs)])  # starts of the sampled parts of blocks
-    stops = np.minimum(np.append(edges[1:], d), (edges // RUN + 1) * RUN)
-    blocks = np.searchsorted(begins, edges, side="right") - 1
-    first = np.flatnonzero(np.diff(blocks, prepend=-1))
-    plus, minus = (None if side is None else [words_at(body, runs) for body in side] for side in (signs.plus, signs.minus))
-    return Signs(signs.scales[:, blocks[first]], np.add.reduceat(stops - edges, first).tolist(), plus or [], minus)
-
-
-def _add_pairs(products: Doubles, signs: Signs, scales: Doubles, pieces: Pieces, wanted: int) -> None:
-    """Add the first ``wanted`` rows of the sign vectors' Gram matrix to ``products``; only the upper triangle is valid.
-
-    ``scales`` (n, m) weights the m vectors in each of n coordinate blocks. ``pieces`` cuts the blocks into ranges to sum.
-    """
-    add = kernels.kernel("multiply_signs")
-    if add is None:
-        _add_with_numpy(products, signs, scales, pieces, wanted)
-        return
-    m, place = len(products), kernels.address
-    bodies = kernels.addresses(signs.plus), None if signs.minus is None else kernels.addresses(signs.minus)
-    tables = [place(array) for array in (scales, pieces.starts, pieces.blocks)]
-    rows = -(-m // _TILE)
-
-    def work(first: int, last: int) -> None:
-        room = torch.empty(rows * _TILE * _ROOM, dtype=torch.int64, device="cpu").numpy()  # torch aligns it to a cache line
-        add(place(products), first, last, *bodies, m, *tables, len(pieces), place(room), _ROOM)
-
-    tiles = sum(rows - row for row in range(-(-wanted // _TILE)))
-    kernels.in_parts(work, tiles, steps=m * m // 2 * (sum(signs.sizes) // 64), unit=1)
-
-
-def _add_with_numpy(products: Doubles, signs: Signs, scales: Doubles, pieces: Pieces, wanted: int) -> None:
-    """Add the upper triangle of the sign vectors' Gram matrix to ``products``; the NumPy fallback of `_add_pairs`."""
-    rows, below = bitmap_rows(signs.plus), None if signs.minus is None else bitmap_rows(signs.minus)
+@accelerator.upper_gram
+def _upper_gram(plus: Bitmaps, minus: Bitmaps | None, scales: Doubles, pieces: Pieces, wanted: int) -> Doubles:
+    """Return the first ``wanted`` rows of the Gram matrix, of which only the upper triangle is valid."""
+    m = len(plus)
+    products = np.zeros((m, m))
+    above = plus.stacked()
+    below = None if minus is None else minus.stacked()
     one_scale = len(scales) == 1  # then whole numbers are added, in any order
-    for first, count, start, size in alike(signs.sizes if one_scale else np.diff(pieces.starts).tolist(), _WORDS):
+    for first, count, start, size in alike(pieces.sizes if one_scale else np.diff(pieces.starts).tolist(), _WORDS):
         weights = scales[[0] if one_scale else pieces.blocks[first : first + count]].T  # (m, count)
-        some = words_of(rows, start, size, count)  # (m, count, words)
+        some = contiguous(blocks_in(above, start, size, count))  # (m, count, bytes)
         if below is not None:
-            negative = words_of(below, start, size, count)
-            some |= negative
+            negative = contiguous(blocks_in(below, start, size, count))
+            some = some | negative
         for i in range(wanted):
             if below is None:
                 agree = size - 2.0 * _counts(some[i:] ^ some[i])
@@ -427,11 +311,9 @@ def _add_with_numpy(products: Doubles, signs: Signs, scales: Doubles, pieces: Pi
                 agree = _counts(both) - 2.0 * _counts(both & (negative[i:] ^ negative[i]))
             for term in (agree * weights[i] * weights[i:]).T:
                 products[i, i:] += term
+    return products
 
 
-def _counts(words: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint16]:
-    """Count the set bits along the last axis of a uint64 array, (k, count, n) -> (k, count), for n <= `_WORDS`."""
-    k, count, n = words.shape
-    counts = np.bitwise_count(words)
-    sums = counts.reshape(k, n).sum(axis=1, dtype=np.uint16)[:, None] if count == 1 else counts.sum(axis=2, dtype=np.uint16)
-    return np.asarray(sums)
+def _counts(packed: Array) -> Integers:
+    """Count the set bits along the last axis, (k, count, bytes) -> (k, count)."""
+    return to_host(count_bits(packed).sum(2, dtype=namespace(packed).int32))

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.ops.columns import RUN, runs_of, scale_of
 from flwr_robustcomp.compressors.payload import Payload
@@ -168,14 +167,8 @@ def accumulate_entries(out: Tensor, entries: Iterable[Entries], weights: Sequenc
 
     ``out`` is a contiguous float32 or float64 CPU tensor, shape (d,). Each vector's positions must be distinct and below d.
     Vectors are added in order, and each product and sum is rounded to the dtype of ``out``, so every processor gives the same
-    bits. Threads would not help: an entry takes about a nanosecond, less than decoding its position.
+    bits.
     """
     target: npt.NDArray[np.floating] = out.numpy()
-    add = kernels.kernel(f"add_entries_f{8 * target.itemsize}") if target.flags.c_contiguous else None
     for (positions, values), weight in zip(entries, np.asarray(weights, target.dtype), strict=True):
-        values = values.astype(target.dtype, copy=False)
-        if add is None:
-            target[positions] += weight * values
-        else:
-            factor = np.array([weight])  # named, so that it outlives the call
-            add(*map(kernels.address, (target, positions, values)), positions.size, kernels.address(factor))
+        target[positions] += weight * values.astype(target.dtype, copy=False)

@@ -1,4 +1,4 @@
-"""Integers of a few bits: kernels and numpy write and read the same bytes."""
+"""Integers of a few bits are packed end to end."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, unpack_uints
 
 
@@ -14,8 +13,6 @@ from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, unp
 def test_integers_are_one_string_of_bits(width: int, count: int, seed: int) -> None:
     values = np.random.default_rng(seed).integers(0, 1 << width, count, dtype=np.uint32)
     whole = sum(value << i * width for i, value in enumerate(values.tolist()))
-    for target in kernels.available():
-        with kernels.using(target):
-            body = pack_uints(values, width)
-            assert body == whole.to_bytes(packed_size(count, width), "little"), target
-            assert unpack_uints(body, count, width).tolist() == values.tolist(), target
+    body = pack_uints(values, width)
+    assert body == whole.to_bytes(packed_size(count, width), "little")
+    assert unpack_uints(body, count, width).tolist() == values.tolist()

@@ -1,4 +1,4 @@
-"""Rounding at random: kernels and numpy turn the same draws into the same levels."""
+"""Rounding at random keeps zeros, stays in range, and resolves tiny probabilities."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.ops.buckets import bucket_norms, bucket_peaks, levels_at_random, signs_at_random
 
 
@@ -17,18 +16,13 @@ from flwr_robustcomp.compressors.ops.buckets import bucket_norms, bucket_peaks, 
     s=st.sampled_from([1, 16, 300]),
     scale=st.sampled_from([1e-33, 1e-3, 1.0, 1e30]),
 )
-def test_every_target_rounds_alike(seed: int, d: int, bucket: int | None, s: int, scale: float) -> None:
+def test_levels_stay_in_range_and_zeros_stay(seed: int, d: int, bucket: int | None, s: int, scale: float) -> None:
     x = (np.random.default_rng(seed).standard_normal(d) * scale).astype(np.float32)
     x[::3] = 0.0
     x[: d // 4] = 0.0  # buckets of norm zero
-    found = set()
-    for target in kernels.available():
-        with kernels.using(target):
-            rng = np.random.default_rng(seed)
-            norms, peaks = bucket_norms(x, bucket), bucket_peaks(x, bucket)
-            levels, signs = levels_at_random(x, norms, s, bucket, rng), signs_at_random(x, peaks, bucket, rng)
-            found.add((norms.tobytes(), peaks.tobytes(), levels.tobytes(), signs.tobytes(), rng.integers(2**60)))
-    assert len(found) == 1
+    rng = np.random.default_rng(seed)
+    levels = levels_at_random(x, bucket_norms(x, bucket), s, bucket, rng)
+    signs = signs_at_random(x, bucket_peaks(x, bucket), bucket, rng)
     assert np.abs(levels).max() <= s and np.abs(signs).max() <= 1
     assert not levels[x == 0].any() and not signs[x == 0].any()
 
@@ -36,7 +30,5 @@ def test_every_target_rounds_alike(seed: int, d: int, bucket: int | None, s: int
 def test_draws_that_do_not_decide_are_followed_by_finer_ones() -> None:
     # A chance of 2^-18 lies within the first of 2^16 steps: a draw of 0 leaves it open, and a finer one decides.
     x = np.full(1 << 22, 2.0**-18, np.float32)
-    for target in kernels.available():
-        with kernels.using(target):
-            count = int(signs_at_random(x, np.ones(1), None, np.random.default_rng(0)).sum())
-        assert 2 <= count <= 40, target  # 16 are expected
+    count = int(signs_at_random(x, np.ones(1), None, np.random.default_rng(0)).sum())
+    assert 2 <= count <= 40  # 16 are expected

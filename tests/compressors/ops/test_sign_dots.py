@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.bits import pack_bits
+from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
 from flwr_robustcomp.compressors.ops.norms import total
 from flwr_robustcomp.compressors.ops.signs import PIECE, sign_dots
 
@@ -45,13 +46,15 @@ def test_every_product_is_the_loops(sizes: list[int], m: int, seed: int) -> None
     wanted = np.array([[_looped(block) for block in row] for row in blocks])
     for target in kernels.available():
         with kernels.using(target):
-            assert sign_dots([pack_bits(row) for row in signs], x, sizes).tobytes() == wanted.tobytes(), target
+            assert sign_dots(Bitmaps.of_bytes([pack_bits(row) for row in signs]), x, sizes).tobytes() == wanted.tobytes(), (
+                target
+            )
 
 
 @pytest.mark.parametrize("threads", [2, 5])
 def test_threads_change_nothing(threads: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = np.random.default_rng(0)
-    bitmaps, x = [rng.bytes(62_500) for _ in range(200)], rng.standard_normal(499_999)
+    bitmaps, x = Bitmaps.of_bytes([rng.bytes(62_500) for _ in range(200)]), rng.standard_normal(499_999)
     alone = sign_dots(bitmaps, x, [x.size])
     monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
     assert sign_dots(bitmaps, x, [x.size]).tobytes() == alone.tobytes()

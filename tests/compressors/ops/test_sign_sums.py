@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.bits import pack_bits
+from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
 from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, accumulate_signs
 
 
@@ -31,7 +32,7 @@ def test_every_sum_is_the_loops(data: st.DataObject) -> None:
     for target in kernels.available():
         out = before.copy()
         with kernels.using(target):
-            accumulate_block_signs(out, [pack_bits(row) for row in signs], weights, sizes)
+            accumulate_block_signs(out, Bitmaps.of_bytes([pack_bits(row) for row in signs]), weights, sizes)
         assert out.tobytes() == wanted.tobytes(), target
 
 

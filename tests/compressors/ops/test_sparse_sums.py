@@ -1,4 +1,4 @@
-"""Sums of sparse vectors: one order of additions, whatever does them."""
+"""Sums of sparse vectors: one order of additions."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.ops.sparse import accumulate_entries
 
 
@@ -25,8 +24,6 @@ def test_every_sum_is_the_loops(data: st.DataObject) -> None:
     for (positions, values), weight in zip(entries, weights, strict=True):
         for position, value in zip(positions, values, strict=True):
             wanted[position] += dtype(weight) * dtype(value)  # type: ignore[operator]
-    for target in kernels.available():
-        out = torch.from_numpy(before.copy())
-        with kernels.using(target):
-            accumulate_entries(out, entries, weights.tolist())
-        assert out.numpy().tobytes() == wanted.tobytes(), target
+    out = torch.from_numpy(before.copy())
+    accumulate_entries(out, entries, weights.tolist())
+    assert out.numpy().tobytes() == wanted.tobytes()
