@@ -31,6 +31,7 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.arraywise.folding import can_fold, sampled_places
+from flwr_robustcomp.compressors.arraywise.form import QUIET
 from flwr_robustcomp.compressors.coding.masks import Doubles, Integers
 from flwr_robustcomp.compressors.coding.values import Values, as_view
 from flwr_robustcomp.compressors.ops.norms import array_norm
@@ -43,6 +44,7 @@ __all__ = [
     "Fragility",
     "can_fold_model",
     "fragility",
+    "has_decaying_slice",
     "has_scattered_zeros",
     "is_decaying",
     "is_mask",
@@ -302,6 +304,21 @@ def least_sampled_energy(before: Values, after: Values, axis: int) -> float:
     return float(np.einsum("ij,ij->i", steps, steps).min())
 
 
+@np.errstate(all="ignore")
+def has_decaying_slice(before: Values, after: Values, axis: int) -> bool:
+    """Whether a few entries of some slice along an axis only decay, by more than `Arraywise` would send as zero."""
+    if (axis,) not in _line_axes(after.shape):
+        return False
+    starts, offsets = _line_places(after.shape, (axis,))
+    places = starts[:, None] + offsets[::4]
+    old = before.take(places).astype(np.float64)
+    steps = after.take(places).astype(np.float64) - old
+    energies = np.vecdot(steps, steps)
+    decay_energies = np.vecdot(steps, old) ** 2 / np.vecdot(old, old)
+    only_decays = energies - decay_energies < _PURE_DECAY**2 * energies
+    return bool((only_decays & (energies > QUIET * energies.mean())).any())
+
+
 def fragility(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2) -> Fragility:
     """Return what the noise of quantising the update from ``before`` to ``after`` to so many ``bits`` could ruin.
 
@@ -492,7 +509,8 @@ def _is_average_with_idle_lines(before: Values, after: Values, axes: tuple[int, 
 
     An average that keeps the share c takes in (1 - c) times new values, so its active lines move about as far as they decay,
     whatever c is. Under weight decay, the lines that train move far more. Nothing ever corrects an idle line's direction, so
-    even the noise of rounding its own decay would add up without limit.
+    even the noise of rounding its own decay would add up without limit. A noisier average looks like a layer under weight
+    decay. It is rounded, and `untouched.decaying_slices` keeps that noise out of the server's model.
     """
     starts, offsets = _line_places(after.shape, axes)
     places = starts[:, None] + offsets

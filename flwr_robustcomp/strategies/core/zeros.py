@@ -1,4 +1,4 @@
-"""`Zeros`, which takes the noise of rounding out of the places that the nodes have set to zero or left untouched."""
+"""`Zeros`, which takes the noise of rounding out of the places that the nodes have set to zero or left idle."""
 
 from __future__ import annotations
 
@@ -11,23 +11,26 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.masks import Mask
-from flwr_robustcomp.compressors.coding.values import as_numpy, as_view
+from flwr_robustcomp.compressors.coding.values import as_numpy, as_view, widened
 from flwr_robustcomp.compressors.coding.zeros import read_zeros
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.packing.padding import PADDING_MARGIN, Padding, padded_entries
+from flwr_robustcomp.compressors.packing.untouched import IdleSlices, inner_products
 from flwr_robustcomp.strategies.core.packed_updates import folding_of
 from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
 
 __all__ = ["Zeros"]
 
+_NONE_IDLE = IdleSlices({}, {})
+
 
 class Zeros:
     """Applies the masks of the ``updates`` that a round has kept.
 
-    A mask bypasses the stages. So a weight of the mean becomes zero, or stays as it was, only if that is so at all these nodes.
-    A node's own zeros reach its decoded reply. Where that is more than shortening its update, half of the ``voters`` must
-    vouch for it, as for padding. Pass none if no node may be Byzantine.
+    A mask bypasses the stages. So a weight of the mean becomes zero, stays as it was or only decays if that is so at all these
+    nodes, and not otherwise. A node's own zeros reach its decoded reply. Where that is more than shortening its update, half of
+    the ``voters`` must vouch for it, as for padding. Pass none if no node may be Byzantine.
     """
 
     def __init__(self, updates: Sequence[Update], request: RoundRequest, voters: Sequence[Update] = ()) -> None:
@@ -40,12 +43,15 @@ class Zeros:
             folded = folding_of(request.layout, request.spans, updates[0].payloads).arrays
             self._partly_trained -= {request.layout.compressed[array].name for array in folded}
         self._common: dict[str, Mask | None] = {}
-        self._untouched: dict[str, Padding] = {}
+        self._idle: dict[str, IdleSlices] = {}
         self._vouched: dict[str, set[int]] = {}
 
     def in_mean(self, name: str, array: Tensor, before: Tensor) -> Tensor:
-        """In place, give an array of the mean the zeros of all nodes, and its values ``before`` where none has touched it."""
-        for axis, mask in self._common_untouched(name).items():
+        """In place, give an array of the mean the zeros of all nodes, and take the noise out of the slices that none trains."""
+        idle = self._common_idle(name)
+        for axis, mask in idle.decaying.items():
+            _keep_directions(array, before, axis, mask)
+        for axis, mask in idle.untouched.items():
             indices = torch.from_numpy(np.flatnonzero(mask))
             array.index_copy_(axis, indices, before.index_select(axis, indices).to(array.dtype))
         common = self._common_zeros(name)
@@ -79,13 +85,12 @@ class Zeros:
         sent = as_numpy(self._request.of(update.node_id).model[name])
         return array_norm(np.nan_to_num(sent[read_zeros(mask, sent)]))
 
-    def _common_untouched(self, name: str) -> Padding:
-        if name in self._partly_trained and name not in self._untouched:
+    def _common_idle(self, name: str) -> IdleSlices:
+        if name in self._partly_trained and name not in self._idle:
             movers = [update for update in self._updates if name in update.untouched or self._has_moved(update, name)]
-            masks = [update.untouched.get(name, {}) for update in movers]
-            axes = set(masks[0]).intersection(*masks)
-            self._untouched[name] = {axis: functools.reduce(np.logical_and, (each[axis] for each in masks)) for axis in axes}
-        return self._untouched.get(name, {})
+            by_node = [update.untouched.get(name, _NONE_IDLE) for update in movers]
+            self._idle[name] = IdleSlices(*map(_common_slices, zip(*by_node, strict=True)))
+        return self._idle.get(name, _NONE_IDLE)
 
     def _common_zeros(self, name: str) -> Mask | None:
         if name in self._pruned and name not in self._common:
@@ -112,3 +117,20 @@ class Zeros:
         compressor = request.spans[0].compressor
         number = request.layout.numbers[name]
         return not isinstance(compressor, Arraywise) or bool(compressor.array_norms(update.payloads[0])[number])
+
+
+def _common_slices(masks: Sequence[Padding]) -> Padding:
+    axes = sorted(set(masks[0]).intersection(*masks))
+    return {axis: functools.reduce(np.logical_and, (each[axis] for each in masks)) for axis in axes}
+
+
+@np.errstate(all="ignore")
+def _keep_directions(array: Tensor, before: Tensor, axis: int, mask: Mask) -> None:
+    """In place, project the step of each masked slice onto the slice as it was ``before``. That only shortens the step."""
+    indices = np.flatnonzero(mask)
+    old = widened(as_view(before).take(indices, axis)).astype(np.float64)
+    steps = widened(as_view(array).take(indices, axis)) - old
+    growths = np.nan_to_num(inner_products(steps, old, axis) / inner_products(old, old, axis), posinf=0, neginf=0)
+    other_axes = [other for other in range(old.ndim) if other != axis]
+    scaled = old * (1 + np.expand_dims(growths, other_axes))
+    array.index_copy_(axis, torch.from_numpy(indices), torch.from_numpy(scaled).to(array.dtype))
