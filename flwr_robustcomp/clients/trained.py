@@ -24,7 +24,7 @@ from flwr_robustcomp.compressors.packing.exact import (
 )
 from flwr_robustcomp.compressors.packing.layout import Slot
 from flwr_robustcomp.compressors.packing.padding import Padding, is_weight_matrix, padded_entries, padding_of
-from flwr_robustcomp.compressors.packing.untouched import untouched_slices
+from flwr_robustcomp.compressors.packing.untouched import IdleSlices, decaying_slices, untouched_slices
 from flwr_robustcomp.wire import npy
 
 __all__ = ["Trained"]
@@ -51,7 +51,7 @@ class Trained:
         The slices that the app returned as zeros. In ``arrays`` they have their received values, so their update is zero.
     zeros : dict of str to bytes
         The masks of the arrays with scattered zeros (`wire.zeros`).
-    untouched : dict of str to Padding
+    untouched : dict of str to IdleSlices
         The slices that `note_untouched` has found.
     """
 
@@ -63,7 +63,7 @@ class Trained:
     tied: dict[str, str]
     padding: dict[str, Padding] = field(default_factory=dict)
     zeros: dict[str, bytes] = field(default_factory=dict)
-    untouched: dict[str, Padding] = field(default_factory=dict)
+    untouched: dict[str, IdleSlices] = field(default_factory=dict)
     _read: dict[str, tuple[Values, Values]] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     @classmethod
@@ -104,8 +104,11 @@ class Trained:
         if self.reply != "weights" or not wire.offer.reads(self.exchange.message.content, wire.zeros.FORMAT):
             return
         for name, slot in self._moved_slots.items():
-            if name not in unquantised and len(slot.sides) > 1 and (slices := untouched_slices(*self._values(slot))):
-                self.untouched[name] = slices
+            if name not in unquantised and len(slot.sides) > 1:
+                values = self._values(slot)
+                slices = IdleSlices(untouched_slices(*values), decaying_slices(*values))
+                if any(slices):
+                    self.untouched[name] = slices
 
     def _take_padding(self) -> None:
         """Move the zero padding out of ``arrays``, if a weight matrix has any."""

@@ -1,6 +1,6 @@
 """The record in which a training reply marks what bypasses compression; the update vector keeps its layout.
 
-The ConfigRecord `RECORD` has up to five comma-separated strings. Their indices refer to the model's compressed arrays.
+The ConfigRecord `RECORD` has up to six comma-separated strings. Their indices refer to the model's compressed arrays.
 
 ``exact``
     Arrays whose new values are sent dense, in extra Arrays named by `array_name`. Their part of the compressed update is zero.
@@ -9,8 +9,8 @@ The ConfigRecord `RECORD` has up to five comma-separated strings. Their indices 
 ``padded``
     Zero padding (`packing.padding`), in which the update is zero. Each item is ``array.axis.mask``: an index, an axis, and
     one bit for each position along that axis, in hexadecimal with the first bit highest.
-``untouched``
-    The slices that training has not changed (`packing.untouched`), in the same form.
+``untouched``, ``decaying``
+    The slices that training has not changed, and those that only decay (`packing.untouched`), in the same form.
 ``zeros``
     The masks of pruned arrays (`wire.zeros`).
 
@@ -27,6 +27,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.padding import Padding
+from flwr_robustcomp.compressors.packing.untouched import IdleSlices
 from flwr_robustcomp.errors import WireError
 
 __all__ = [
@@ -60,11 +61,10 @@ INTEGERS_FORMAT = "robustcomp/integers/1"
 """A server that lists this among its stypes takes a small model of integers as the app has returned it."""
 
 _PADDED = "padded"
-_UNTOUCHED = "untouched"
 _PADDING_ITEM = re.compile(r"([0-9]{1,9})\.([0-9]{1,2})\.([0-9a-f]+)")
 
 _LONGEST_PADDING = 2**18
-"""The most characters in ``padded`` and ``untouched``, which must leave room for a reply's metrics."""
+"""The most characters in all masks of slices together, which must leave room for a reply's metrics."""
 
 
 def array_name(position: int) -> str:
@@ -135,21 +135,25 @@ def write_padding(content: RecordDict, layout: Layout, paddings: Mapping[str, Pa
         content[RECORD] = ConfigRecord({**content.config_records.get(RECORD, {}), _PADDED: _padding_text(layout, paddings)})
 
 
-def write_untouched(content: RecordDict, layout: Layout, slices: Mapping[str, Padding]) -> None:
-    """Add the untouched slices of the named arrays to a reply's content, if it has room for them beside its padding."""
+def write_untouched(content: RecordDict, layout: Layout, slices: Mapping[str, IdleSlices]) -> None:
+    """Add the idle slices of the named arrays to a reply's content, as far as it has room for them beside its padding."""
     if not slices:
         return
-    fields = content.config_records.get(RECORD, ConfigRecord())
-    text = _padding_text(layout, slices)
-    if len(text) + len(str(fields.get(_PADDED, ""))) <= _LONGEST_PADDING:
-        content[RECORD] = ConfigRecord({**fields, _UNTOUCHED: text})
+    room = _LONGEST_PADDING - len(str(content.config_records.get(RECORD, ConfigRecord()).get(_PADDED, "")))
+    for field in IdleSlices._fields:
+        text = _padding_text(layout, {name: getattr(idle, field) for name, idle in slices.items()})
+        room -= len(text)
+        if text and room >= 0:
+            content[RECORD] = ConfigRecord({**content.config_records.get(RECORD, {}), field: text})
 
 
-def read_untouched(content: RecordDict, layout: Layout) -> dict[str, Padding]:
-    """Parse a reply's untouched slices, by array name; `WireError` if they are malformed."""
-    if RECORD not in content or _UNTOUCHED not in content[RECORD]:
+def read_untouched(content: RecordDict, layout: Layout) -> dict[str, IdleSlices]:
+    """Parse a reply's idle slices, by array name; `WireError` if they are malformed."""
+    if RECORD not in content:
         return {}
-    return _read_slices(content[RECORD][_UNTOUCHED], _UNTOUCHED, layout)
+    record = content[RECORD]
+    untouched, decaying = (_read_slices(record[key], key, layout) if key in record else {} for key in IdleSlices._fields)
+    return {name: IdleSlices(untouched.get(name, {}), decaying.get(name, {})) for name in untouched | decaying}
 
 
 def read_padding(content: RecordDict, layout: Layout, *, offered: bool) -> dict[str, Padding]:

@@ -11,36 +11,40 @@ from tests.support.federation import SHAPE, Federation, descend, noise
 SEEDS = range(effort(4, 40))
 
 
-def updates_with_scalers(seed):
-    return [
-        {
-            "scaler": 100 * noise(seed, node, 0, shape=(32,)),
-            "a": noise(1, shape=(32, 32)) + 0.3 * noise(seed, node, 1, shape=(32, 32)),
-            "b": noise(2, shape=(32, 32)) + 0.3 * noise(seed, node, 2, shape=(32, 32)),
-        }
-        for node in range(7)
-    ]
+NETWORK = {"scaler": (32,), "a": (32, 32), "b": (32, 32)}
+LINEAR = {"offset": (32,), "scaler": (32,), "a": (8, 32), "b": (8,)}
+FLAT = {"offset": (32,), "scaler": (32,), "a": (32,), "b": ()}
+
+
+def updates_with_scalers(seed, shapes):
+    def array(node, name):
+        own = noise(seed, node, ord(name[0]), shape=shapes[name])
+        return np.asarray(noise(ord(name), shape=shapes[name]) + 0.3 * own if name in ("a", "b") else 100 * own)
+
+    return [{name: array(node, name) for name in shapes} for node in range(7)]
 
 
 def norm(update):
     return np.hypot.reduce([np.linalg.norm(array) for array in update.values()])
 
 
+@pytest.mark.parametrize("shapes", [NETWORK, LINEAR, FLAT])
 @pytest.mark.parametrize("weights", [1, -1, 30])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_huge_buffer_pulls_no_harder_than_an_honest_update(seed, weights):
-    honest = updates_with_scalers(seed)
-    attack = {"scaler": np.full(32, 1e12, "f4"), "a": weights * honest[0]["a"], "b": weights * honest[0]["b"]}
+def test_a_huge_buffer_pulls_no_harder_than_an_honest_update(seed, weights, shapes):
+    honest = updates_with_scalers(seed, shapes)
+    attack = honest[0] | {"scaler": np.full(32, 1e12, "f4")} | {name: np.asarray(weights * honest[0][name]) for name in "ab"}
     step = Aggregator(trim=2)([attack, attack, *honest[2:]])
     assert norm(step) <= max(map(norm, honest))
     assert np.linalg.norm(step["scaler"]) <= max(np.linalg.norm(update["scaler"]) for update in honest)
 
 
-def test_a_buffer_does_not_hide_reversed_weights():
+@pytest.mark.parametrize("shapes", [NETWORK, LINEAR, FLAT])
+def test_a_buffer_does_not_hide_reversed_weights(shapes):
     aggregate = Aggregator(trim=1)
     for round_ in range(6):
-        updates = updates_with_scalers(round_)
-        updates[0] |= {name: -updates[0][name] for name in "ab"}
+        updates = updates_with_scalers(round_, shapes)
+        updates[0] |= {name: np.asarray(-updates[0][name]) for name in "ab"}
         aggregate(updates)
     assert aggregate.weights[0] < 0.1 * aggregate.weights[1]
 

@@ -18,17 +18,19 @@ def train(node, round_, content):
     return reply({"w": (values(content["arrays"])["w"] + noise(1) + 0.3 * noise(2, node, round_)) / 2})
 
 
+@pytest.mark.parametrize("field", ["untouched", "decaying"])
 @pytest.mark.parametrize(("text", "rejected"), [("0.1." + "ff" * (SHAPE[1] // 8), 0), ("0.2.ff", 1), ("0.1.ff", 1), (7, 1)])
-def test_one_node_cannot_freeze_slices_and_malformed_ones_reject_it_alone(text, rejected):
+def test_one_node_cannot_freeze_slices_and_malformed_ones_reject_it_alone(text, rejected, field):
     def claim(message, context, call_next):
         answer = call_next(message, context)
         if context.node_config["partition-id"] == 0:
-            answer.content[wire.exact.RECORD] = ConfigRecord({"untouched": text})
+            answer.content[wire.exact.RECORD] = ConfigRecord({field: text})
         return answer
 
     app = App(train, 5, {}, outer=[claim])
     final = app.run(FedAvg(fraction_evaluate=0.0), {"w": noise(0)}, 1)["w"]
     assert len(app.rejections) == rejected and np.mean(final != noise(0)) > 0.99
+    assert np.corrcoef(final.ravel(), noise(1).ravel())[0, 1] > 0.5
 
 
 def with_masks(text, data):

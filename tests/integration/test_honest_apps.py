@@ -118,6 +118,7 @@ TABLE = [
     Row(idle.codebook, (0.46,), UNDEFENDED | BY_ARRAY),
     *(Row(idle.moving_sums_and_counts, case) for case in IDLE_LINES),
     *(Row(idle.moving_average, case) for case in IDLE_LINES),
+    *(Row(idle.noisy_moving_average, case) for case in IDLE_LINES),
     *(
         Row(idle.rare_rows, case, each)
         for case in product(idle.PENALTIES, ["interleaved", "in blocks"], [5, 20])

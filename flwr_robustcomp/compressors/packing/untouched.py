@@ -1,21 +1,32 @@
-"""The untouched slices of an array along its later axes, such as the outputs that a node leaves frozen in a Keras kernel.
+"""The slices of an array that training leaves alone, so that nothing would correct the noise of rounding in them.
 
-`Arraywise` keeps the noise of rounding out of untouched rows. With these masks, the server does the same for any other axis.
+`Arraywise` keeps that noise out of untouched rows. With these masks, the receiver does the same for any other axis, such as the
+frozen outputs of a Keras kernel, and for slices that only decay, such as the idle rows of a moving average.
 """
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 
 from flwr_robustcomp.compressors.arraywise.form import QUIET
+from flwr_robustcomp.compressors.coding.masks import Doubles
 from flwr_robustcomp.compressors.coding.values import Values, widened
-from flwr_robustcomp.compressors.packing.exact import least_sampled_energy, mean_square_step
+from flwr_robustcomp.compressors.packing.exact import has_decaying_slice, least_sampled_energy, mean_square_step
 from flwr_robustcomp.compressors.packing.padding import Padding
 
-__all__ = ["untouched_slices"]
+__all__ = ["IdleSlices", "decaying_slices", "inner_products", "untouched_slices"]
 
 _BAND = 1 << 16
 """About so many entries are read at a time."""
+
+
+class IdleSlices(NamedTuple):
+    """The masks of an array's `untouched_slices` and `decaying_slices`."""
+
+    untouched: Padding
+    decaying: Padding
 
 
 @np.errstate(over="ignore", invalid="ignore")
@@ -32,12 +43,43 @@ def untouched_slices(before: Values, after: Values) -> Padding:
     axes = [axis for axis in range(1, after.ndim) if after.shape[axis] > 1]
     axes = [axis for axis in axes if least_sampled_energy(before, after, axis) <= limit / after.shape[axis]]  # few or none
     energies = {axis: np.zeros(after.shape[axis]) for axis in axes}
-    rows = max(1, _BAND * len(after) // after.size)
-    for start in range(0, len(after), rows):
+    for band in _bands(after):
         if not energies:
             break
-        steps = np.subtract(widened(after[start : start + rows]), widened(before[start : start + rows]), dtype=np.float64)
+        steps = np.subtract(widened(after[band]), widened(before[band]), dtype=np.float64)
         for axis, sums in energies.items():
-            sums += np.einsum(steps, range(steps.ndim), steps, range(steps.ndim), [axis])
+            sums += inner_products(steps, steps, axis)
         energies = {axis: sums for axis, sums in energies.items() if sums.min() <= limit / len(sums)}
     return {axis: sums <= limit / len(sums) for axis, sums in energies.items()}
+
+
+@np.errstate(all="ignore")
+def decaying_slices(before: Values, after: Values) -> Padding:
+    """Return, for each axis along which a slice only decays, a mask of those whose update is `QUIET` apart from a rescaling.
+
+    Nothing tells an idle row of a noisy moving average from a dead unit under weight decay, and this serves both.
+    """
+    masks = {}
+    for axis, length in enumerate(after.shape):
+        if not has_decaying_slice(before, after, axis):
+            continue
+        sums = np.zeros((3, length))
+        for band in _bands(after):
+            old = widened(before[band]).astype(np.float64)
+            steps = widened(after[band]) - old
+            pairs = ((steps, steps), (steps, old), (old, old))
+            sums[:, band if axis == 0 else slice(None)] += [inner_products(*pair, axis) for pair in pairs]
+        energies, products, old_energies = sums
+        other_energies = energies - np.nan_to_num(products**2 / old_energies)
+        masks[axis] = other_energies <= QUIET * mean_square_step(before, after) * after.size / length
+    return masks
+
+
+def inner_products(first: Doubles, second: Doubles, axis: int) -> Doubles:
+    """Return the inner product of each slice of an array along an axis with the same slice of another."""
+    return np.asarray(np.einsum(first, range(first.ndim), second, range(first.ndim), [axis]))
+
+
+def _bands(array: Values) -> list[slice]:
+    rows = max(1, _BAND * len(array) // array.size)
+    return [slice(start, start + rows) for start in range(0, len(array), rows)]

@@ -20,6 +20,7 @@ from torch import Tensor
 from flwr_robustcomp.compressors import Payload
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.padding import Padding
+from flwr_robustcomp.compressors.packing.untouched import IdleSlices
 from flwr_robustcomp.errors import NodeError, WireError, WorkerError, in_words, where
 from flwr_robustcomp.strategies.report import STRANGERS, Reason, Rejection
 from flwr_robustcomp.strategies.streaming.stream import Stream
@@ -473,8 +474,8 @@ class Update:
         The name of the model that the node trained, if it could choose (`wire.choice`).
     has_momentum : bool
         Whether the node says that its update is a moving average over rounds.
-    untouched : dict of str to Padding
-        The slices of each quantised array, other than rows, that training has not changed (`packing.untouched`).
+    untouched : dict of str to IdleSlices
+        The slices of each quantised array that training has not changed, or that only decay (`packing.untouched`).
     """
 
     message: Message
@@ -495,7 +496,7 @@ class Update:
     deflated: dict[str, int] = field(default_factory=dict)
     choice: str = ""
     has_momentum: bool = False
-    untouched: dict[str, Padding] = field(default_factory=dict)
+    untouched: dict[str, IdleSlices] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

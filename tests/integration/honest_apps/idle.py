@@ -3,6 +3,7 @@
 from functools import partial
 
 import numpy as np
+import pytest
 from flwr.serverapp.strategy import FedAdam, FedAvg
 from numpy.linalg import norm
 
@@ -152,6 +153,23 @@ def moving_average(factor, axis, idle_from):
         assert norm(direction(run.final) - direction(run.models[idle_from])) < (1e-5 if idle_from == 1 else 0.01)
 
     return App({"average": noise(0)}, fit, the_idle_prototype_keeps_its_direction, rounds=12)
+
+
+def noisy_moving_average(factor, axis, idle_from):
+    """Its active lines move eight times as far as they decay, as those of a layer under weight decay might."""
+
+    def fit(model, node, round_):
+        is_used = (np.arange(SHAPE[axis]) != 7) | (round_ < idle_from)
+        means = np.expand_dims(is_used, 1 - axis) * (noise(0) + 8 * noise(2, node, round_))
+        return {"average": (factor * model["average"] + (1 - factor) * means).astype("f4")}
+
+    def the_idle_prototype_only_decays(run):
+        first, last = (model["average"].take(7, axis) for model in (run.models[idle_from - 1], run.final))
+        assert norm(last / norm(last) - first / norm(first)) < 1e-5
+        assert np.log(norm(last) / norm(first)) == pytest.approx((13 - idle_from) * np.log(factor), rel=0.25)
+        assert run.reports[-1].bytes_received < 5 * noise(0).nbytes / 12
+
+    return App({"average": noise(0)}, fit, the_idle_prototype_only_decays, rounds=12)
 
 
 def rare_rows(penalty, owners, nodes):
