@@ -16,7 +16,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import patch
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
@@ -64,12 +63,11 @@ from flwr_robustcomp.strategies.flower.builtin import layers_of, start_arguments
 from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS, model_of, request_to
 from flwr_robustcomp.strategies.streaming.grid import kind_of
 from flwr_robustcomp.wire.flower import OldApiStrategy
-from flwr_robustcomp.wire.flower.apps import OldServer
+from flwr_robustcomp.wire.flower.server_loops import intercepting_loops
 from flwr_robustcomp.wire.protocol.old_api_records import SECAGG_REFUSED
 
 __all__ = ["AppError", "Session", "Stop"]
 
-_FIT = OldServer.fit
 _OWN_LOOP = "the app's server loop cannot be entered: it must call start() of its strategy once, or use server_fn"
 _MINIMA = (
     "min_available_nodes",
@@ -112,7 +110,6 @@ class Session:
         self.server: Any = None
         self.rounds = self.dimension = 0
         self.probe: Probe | None = None
-        self._running = False
         self._trained: list[Mapping[str, Any]] = []
         self._evaluated: dict[int, Evaluation] = {}
         self._options, self._mods = strategy_options, client_mods(scenario)
@@ -159,8 +156,7 @@ class Session:
         with (
             self.workspace.fresh(),
             writable_folders(self.workspace.temporary, self.workspace.folder) as folders,
-            patch.object(Strategy, "__getattribute__", lambda strategy, name: self._attribute(strategy, name), create=True),
-            patch.object(OldServer, "fit", lambda *args, **options: self._fit(*args, **options)),
+            intercepting_loops(self._start, self._fit),
             self._inside,
         ):
             self._inside.enter_context(self.workspace.entered())
@@ -311,17 +307,12 @@ class Session:
     def _is_peer(self) -> bool:
         return self.scenario.strategy.name == UNCHANGED and self.scenario.strategy.params == PEER
 
-    def _attribute(self, strategy: Strategy, name: str) -> Any:
-        """Act as ``Strategy.__getattribute__``, so that the app's call of ``start`` on any strategy can be intercepted."""
-        value = object.__getattribute__(strategy, name)
-        return functools.partial(self._start, strategy, value) if name == "start" and not self._running else value
-
     def _start(self, stock: Strategy, start: Callable[..., Result], /, *args: Any, **options: Any) -> Result:
         """Run a strategy's ``start`` with hooks that apply the plugin, simulate the attack, and record each round.
 
         A round is recorded when ``configure_train`` is called for the next one, or when ``start`` returns.
         """
-        self._running, named = True, start_arguments(start, args, options)
+        named = start_arguments(start, args, options)
         strategy = self._replace(stock, _rounds_of(start, named))
         configure, aggregate, sum_up = strategy.configure_train, strategy.aggregate_train, strategy.aggregate_evaluate
         evaluate_fn, begun = named.get("evaluate_fn"), 0
@@ -359,10 +350,9 @@ class Session:
             raise ConfigurationError(f"{type(stock).__name__}.start must build its requests with configure_train")
         self._note_model(begun, getattr(result, "arrays", None))
         self._end_round(begun)
-        self._running = False
         return result
 
-    def _fit(self, server: Any, num_rounds: int, timeout: float | None) -> Any:
+    def _fit(self, server: Any, fit: Callable[..., Any], num_rounds: int, timeout: float | None) -> Any:
         """Run `Server.fit` of Flower's legacy API, with hooks that apply the plugin, attack, and record each round."""
         strategy = server.strategy = self._replace(server.strategy, num_rounds)
         server.set_max_workers(1)
@@ -412,7 +402,7 @@ class Session:
             aggregate_train = self.server.aggregate_train
             self.server.aggregate_train = lambda number, replies: aggregate_train(number, collude(number, replies))
         strategy.evaluate, server.evaluate_round, strategy.aggregate_fit = evaluate, evaluate_round, aggregate_fit
-        return _FIT(server, num_rounds, timeout)
+        return fit(num_rounds, timeout)
 
 
 def _with_settings(config: RunConfig, settings: Settings) -> RunConfig:

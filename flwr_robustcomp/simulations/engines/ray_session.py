@@ -10,9 +10,10 @@ import socket
 from collections.abc import Iterator
 from typing import Any
 
-from flwr_robustcomp._internal.local_ray import start_local_ray, with_ray_token, with_variables
+from flwr_robustcomp._internal.local_ray import with_variables
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.randomness import secret_token
+from flwr_robustcomp.wire.flower.local_ray import start_local_ray, with_ray_token
 
 __all__ = ["gpu_options", "gpu_share", "is_cluster", "ray_session"]
 

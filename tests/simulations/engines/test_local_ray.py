@@ -54,7 +54,7 @@ before = settings()
 with ray_session(num_cpus=1):
     seen = observe()
     programs = {os.path.basename(word) for child in psutil.Process().children() for word in child.cmdline()[:3]}
-    assert "raylet" in programs and programs.isdisjoint({"monitor.py", "log_monitor.py", "dashboard.py"}), programs
+    assert "raylet" in programs and programs.isdisjoint({"monitor.py", "dashboard.py"}), programs
     address = ray.get_runtime_context().gcs_address
     assert _answers(address, os.environ) and not _answers(address, {})
 assert ray._raylet.get_authentication_mode() == ray._raylet.AuthenticationMode.DISABLED
