@@ -18,6 +18,8 @@ Where                   What it replaces                          What it guards
 ======================  ========================================  ==============================================================
 
 `callers` changes nothing, but reads from the stack what Flower does not pass on.
+
+Simulations apply two more: `local_ray` keeps their Ray private, and `server_loops` enters the loop of an unchanged app.
 """
 
 from __future__ import annotations

@@ -1,16 +1,15 @@
-"""The parts of Flower that run an app from its folder: `--run-config`, and the old API's server loop."""
+"""The parser of `flwr run --run-config`."""
 
 from __future__ import annotations
 
 from typing import Any
 
 import click
-from flwr.server import Server as OldServer
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire.flower import flower_version, internal
 
-__all__ = ["OldServer", "parse_run_config"]
+__all__ = ["parse_run_config"]
 
 
 def parse_run_config(arguments: list[str], option: str = "run-config") -> dict[str, Any]:
