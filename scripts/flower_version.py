@@ -166,7 +166,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         failed |= _pytest(python, "-m", "slow and not processes", "-k", _SLOW_CHOICE, *ABOUT_FLOWER, _HONEST_APPS)
     else:
         failed = _pytest(python, *_SPREAD, "-m", "not processes and not deployment", "tests")
-    quickstart = _pytest(python, "-m", "processes", "-k", "quickstart-robust", "tests/integration/test_quickstart.py")
+    quickstart = _pytest(python, "-m", "processes", "tests/integration/test_quickstart.py")
     for what, status in (("tests", failed), ("flwr run on examples/quickstart-robust", quickstart)):
         print(f"Flower {version}, {what}: {'failed' if status else 'passed'}")
     return 1 if failed or quickstart else 0

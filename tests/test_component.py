@@ -68,7 +68,7 @@ def test_nested_tables_survive_the_run_config() -> None:
 
 
 def test_a_value_and_a_table_of_the_same_name_are_refused() -> None:
-    with pytest.raises(ConfigurationError, match=r"compressor.name must stand in a table"):
+    with pytest.raises(ConfigurationError, match=r"compressor.name must"):
         Scenario.from_run_config({"compressor": "sign", "compressor.name": "l1-sign"})
 
 
@@ -240,5 +240,5 @@ def test_a_message_cannot_name_what_is_imported() -> None:
     """A message may name an attack on labels that this process knows, and nothing else is looked for."""
     record = ConfigRecord({"attack": "somebodys_parts:Relabelled", "seed": 0, "partition": 0})
     message = Message(RecordDict({LABEL_RECORD: record}), dst_node_id=1, message_type="train")
-    with pytest.raises(ConfigurationError, match="label attack must be a LabelAttack that this app lists"):
+    with pytest.raises(ConfigurationError, match="label attack must"):
         poison_of(message)

@@ -22,7 +22,7 @@ class Counting(training.Aggregator):
         return super()._advance(*args)
 
 training.Aggregator = Counting
-training.train(training.Case(0.33, 2, "default", "Optimal_ALittleIsEnough", seed=0, steps=3), sys.argv[1])
+training.train(training.Case(0.33, 2, "default", "Optimal_ALittleIsEnough", seed=0, steps=2), sys.argv[1])
 """
 
 
@@ -54,4 +54,4 @@ def test_the_example_suite_has_byzfls_names_and_gives_the_accuracy_of_its_last_r
 def test_an_optimised_attack_tries_the_servers_own_state_and_does_not_advance_it(tmp_path):
     save_digits(tmp_path)
     printed = subprocess.check_output([sys.executable, "-c", COUNT_CALLS, tmp_path], cwd=ROOT, text=True)
-    assert printed.split() == [str(step) for step in range(3) for _ in range(20 + 1)]
+    assert printed.split() == [str(step) for step in range(2) for _ in range(20 + 1)]

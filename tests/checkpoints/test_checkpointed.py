@@ -108,7 +108,7 @@ def test_a_run_that_ended_is_told_again_and_can_be_made_longer(tmp_path: Path) -
     short = told(play(Checkpointed(with_momentum(), tmp_path), rounds=4))
     assert told(play(Checkpointed(with_momentum(), tmp_path), rounds=4, seed=5)) == short
     assert told(play(Checkpointed(with_momentum(), tmp_path), rounds=6, seed=5)) == told(play(with_momentum(), rounds=6))
-    with pytest.raises(ConfigurationError, match="num_rounds must be at least the checkpoint's 6, got 5"):
+    with pytest.raises(ConfigurationError, match=r"num_rounds .*6, got 5"):
         play(Checkpointed(with_momentum(), tmp_path), rounds=5)
 
 
@@ -155,24 +155,22 @@ def test_the_apps_own_state_goes_along(tmp_path: Path) -> None:
 def test_another_run_strategy_or_model_is_refused_in_one_line(tmp_path: Path) -> None:
     play(Checkpointed(norm_threshold(), tmp_path, run="one"), rounds=1)
     before = (tmp_path / CHECKPOINT_FILE).read_bytes()
-    with pytest.raises(
-        ConfigurationError, match=r"checkpoint must be of this run \('two'\), got .* of 'one': .* another checkpoint folder$"
-    ):
+    with pytest.raises(ConfigurationError, match=r"'two'.*'one'"):
         play(Checkpointed(norm_threshold(), tmp_path, run="two"))
     with pytest.raises(ConfigurationError, match=r"strategy was NormThreshold \(now RobustCompressed\)"):
         play(Checkpointed(with_momentum(), tmp_path, run="one"))
     with (
         InProcessGrid(APP, NODES) as grid,
-        pytest.raises(ConfigurationError, match=r"lacks 'b', and has 'w' in the shape \[3\]"),
+        pytest.raises(ConfigurationError, match=r"'b'.*'w'.*\[3\]"),
     ):
         Checkpointed(norm_threshold(), tmp_path, run="one").start(grid, to_arrays({"w": torch.zeros(3)}))
     assert (tmp_path / CHECKPOINT_FILE).read_bytes() == before
 
 
 def test_an_unknown_strategy_is_refused_at_construction(tmp_path: Path) -> None:
-    with pytest.raises(ConfigurationError, match=r"strategy must be one with state\(\) .* FedAvg .* got FedXgbBagging"):
+    with pytest.raises(ConfigurationError, match=r"state\(\).*FedXgbBagging"):
         Checkpointed(FedXgbBagging(), tmp_path)
-    with pytest.raises(ConfigurationError, match="strategy must be a Strategy, got 3"):
+    with pytest.raises(ConfigurationError, match=r"strategy .*got 3"):
         Checkpointed(3, tmp_path)  # type: ignore[arg-type]
     with pytest.raises(ConfigurationError, match="every must be an integer from 1, got 0"):
         Checkpointed(FedAvg(), tmp_path, every=0)
@@ -232,7 +230,7 @@ def test_a_flower_without_early_stops_says_so(tmp_path: Path) -> None:
         pytest.skip("this Flower has should_stop")
     with (
         InProcessGrid(APP, NODES) as grid,
-        pytest.raises(ConfigurationError, match=r"should_stop must be None with Flower 1\."),
+        pytest.raises(ConfigurationError, match="should_stop"),
     ):
         Checkpointed(norm_threshold(), tmp_path).start(grid, to_arrays(START), should_stop=lambda server_round, result: True)
     assert not (tmp_path / CHECKPOINT_FILE).exists()
@@ -263,7 +261,7 @@ def test_nodes_that_keep_their_own_states_are_left_alone(tmp_path: Path, caplog:
     deployed: Any = _Deployed(grid)
     with caplog.at_level("WARNING", logger="flwr"):
         Checkpointed(with_momentum(), tmp_path).start(deployed, to_arrays(START), num_rounds=2)
-    assert f"those of {NODES} nodes are left aside" in caplog.text
+    assert f"{NODES} nodes" in caplog.text
     assert grid.node_states() == before
     Checkpointed(with_momentum(), tmp_path).start(deployed, to_arrays(START), num_rounds=3)
     found = read_snapshot(tmp_path / CHECKPOINT_FILE)

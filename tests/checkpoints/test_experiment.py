@@ -116,5 +116,5 @@ def test_a_text_of_the_run_config_is_neither_stored_nor_shown(tmp_path):
 
 
 def test_accept_takes_a_list(tmp_path):
-    with pytest.raises(ConfigurationError, match="accept must be a list"):
+    with pytest.raises(ConfigurationError, match="accept must"):
         Checkpointed(FedAvg(), tmp_path, accept="strategy")

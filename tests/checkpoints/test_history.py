@@ -128,7 +128,7 @@ def test_notes_are_those_of_the_whole_run(tmp_path: Path) -> None:
     with pytest.raises(Stopped):
         run(6, stop_at=3)
     assert run(4) == [{"counted": n} for n in (1, 2, 3, 4)]  # the round that was cut off is there once
-    with pytest.raises(ConfigurationError, match="note must be a JSON value, got a set"):
+    with pytest.raises(ConfigurationError, match=r"note .*got a set"):
         Checkpointed(norm_threshold(), tmp_path).note({1})
 
 

@@ -142,7 +142,7 @@ def test_a_file_that_is_no_checkpoint_is_refused(manifest: str, why: str, tmp_pa
 
 def test_a_folder_that_cannot_be_written_is_refused_in_one_line(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(ConfigurationError, match=r"checkpoint must be a writable folder, got .*file"):
+    with pytest.raises(ConfigurationError, match=r"checkpoint .*got .*file"):
         write_snapshot(tmp_path / "file" / CHECKPOINT_FILE, _snapshot())
 
 

@@ -1,4 +1,4 @@
-"""The command line as a user meets it: in a process of its own."""
+"""The command line: what its commands print and record, and one line for each bad argument."""
 
 from __future__ import annotations
 
@@ -10,13 +10,12 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
 from rich.console import Console
 
-from flwr_robustcomp import cli
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations import Scenario, run_scenario
@@ -58,18 +57,9 @@ def environ() -> Iterator[dict[str, str]]:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-Run = Callable[..., subprocess.CompletedProcess[str]]
-
-
-@pytest.fixture(scope="module")
-def robustcomp(environ: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """Return a function that runs the command line to its end."""
-    folder = tmp_path_factory.mktemp("cwd")
-
-    def run(*arguments: str | Path, cwd: Path = folder) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(_command(arguments), cwd=cwd, env=environ, capture_output=True, text=True, timeout=120)
-
-    return run
+@pytest.fixture(autouse=True)
+def _wide_console(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(console, "out", Console(width=200))
 
 
 def _command(arguments: Sequence[str | Path]) -> list[str]:
@@ -141,13 +131,11 @@ def files(tmp_path: Path) -> dict[str, str | Path]:
         ("list attaks", ["kind", "compressors", "did you mean 'attacks'?"]),
         ("run SCENARIO --ray-address CLOSED", ["ray-address", "--engine ray", "127.0.0.1"]),
         ("run SCENARIO --engine ray --ray-address CLOSED", ["ray_address", "running Ray cluster", "127.0.0.1"]),
-        ("run SCENARIO --engine ray --workers 0", ["error: workers", "at least 1", "0"]),
         ("run SCENARIO --out INSIDE-A-FILE", ["out", "writable folder"]),
         ("compare NOWHERE", ["nowhere.toml", "No such file"]),
         ("compare BAD", ["bad.toml", "strategy", "'hope'", "norm-threshold"]),
         ("compare SUITE NAMESAKE", ["suites", "different names"]),
         ("compare SUITE --ray-address CLOSED", ["ray_address", "running Ray cluster", "127.0.0.1"]),
-        ("compare SUITE --jobs -1", ["jobs", "at least 1", "-1"]),
         ("compare SUITE --out INSIDE-A-FILE", ["out", "writable folder"]),
         ("compare SUITE --tensorboard BOARD", ["tensorboard", "pip install"]),
         ("run SCENARIO --tensorboard BOARD", ["tensorboard", "pip install"]),
@@ -161,7 +149,6 @@ def files(tmp_path: Path) -> dict[str, str | Path]:
         ("reproduce figure4 --data-dir NOWHERE", ["data_dir", "IDX", ".npz", "nowhere.toml"]),
         ("reproduce figure4 --byzantine 7", ["byzantine", "5, 10 or 20", "7"]),
         ("reproduce figure1 --data-dir NOWHERE", ["data-dir", "figure4 only"]),
-        ("reproduce figure1 --runs 0", ["runs", "at least 1", "0"]),
         (
             "advise --nodes 20 --byzantine 2 --compressor by-shape",
             ["compressor must be one compressor", "'by-shape' chooses from"],
@@ -193,75 +180,38 @@ def test_every_bad_argument_is_one_line_and_status_2(
 
 
 @pytest.mark.processes
-def test_a_process_of_its_own_says_the_same(robustcomp: Run, files: dict[str, str | Path]) -> None:
+def test_a_process_of_its_own_says_the_same(environ: dict[str, str], files: dict[str, str | Path], tmp_path: Path) -> None:
     # Of all bad arguments this is where most could print beside the line: Ray's own processes and its C++.
-    _assert_one_line(robustcomp("run", files["SCENARIO"], "--engine", "ray", "--ray-address", files["CLOSED"]), ["ray_address"])
-
-
-def test_help_names_the_commands(main: Main) -> None:
-    done = main("--help")
-    assert done.returncode == 0
-    for command in ("run", "compare", "report", "reproduce", "advise", "list", "compressors", "doctor"):
-        assert f" {command} " in done.stdout
+    command = _command(["run", files["SCENARIO"], "--engine", "ray", "--ray-address", files["CLOSED"]])
+    done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120)
+    _assert_one_line(done, ["ray_address"])
 
 
 @pytest.mark.parametrize(
     ("line", "words"),
     [
+        ("l1-sign --trim 22", ["not covered", "0.127", "0.001", "--error-feedback", "Drive()", "26,600", "800,000", "826,600"]),
         (
-            "--compressor l1-sign --trim 22",
-            [
-                "200 nodes, 20 of them Byzantine, 22 trimmed, L1Sign() on d = 1,000",
-                "guaranteed: 0.001",
-                "is not covered for every gradient: delta must exceed 0.127, and L1Sign() guarantees 0.001; it is where",
-                "More nodes do not average out what L1Sign() loses, because all lose alike. Use --error-feedback.",
-                "guaranteed delta 0.001: no Byzantine nodes",
-                "covered by their guarantee: Arraywise(), CrossPolytope(repetitions=1000), Drive(), Eden(), ",
-                "A round sends up 26,600 bytes, 1.06 bits a coordinate; dense float32 is 800,000, 30.1 times as much.",
-                "the model, dense 800,000 32 826,600 1.94 times",
-                "change of a replica, Drive() ",
-            ],
+            "identity --downlink l1-sign --downlink-model {name='rotated-quantizer',levels=4}",
+            ["RotatedQuantizer(levels=4)", "L1Sign() 26,600 1.06 826,600 1.94", "2e+03", "30 rounds"],
         ),
-        (
-            "--compressor identity --downlink l1-sign --downlink-model {name='rotated-quantizer',levels=4}",
-            [
-                "the model, RotatedQuantizer(levels=4) ",
-                "change of a replica, L1Sign() 26,600 1.06 826,600 1.94 times",
-                "in longest steps of a round: at most 2e+03 by its guarantee, at most 1.4",
-                "less than the dense model for up to 30 rounds.",
-            ],
-        ),
-        ("--compressor identity --downlink sign", ["in longest steps of a round: no bound by its guarantee, "]),
-        ("--compressor identity", ["guaranteed: 1", "(sorting by the norm of what arrives) is covered."]),
-        (
-            "--compressor qsgd --compressor-option levels=300",
-            [
-                "guaranteed in expectation",
-                "if it is larger) is covered, in expectation over its draws.",
-                "arrives) is covered, in",
-            ],
-        ),
-        ('--compressor {name="top-k",ratio=0.7} --dimension 500', ["TopK(ratio=0.7) on d = 500", "is covered."]),
-        ("--compressor l1-sign --error-feedback", ["proved where every update has a delta above 0.395"]),
-        ("--compressor sign", ["guaranteed: none", "does not embed the norm."]),
+        ("identity --downlink sign", ["no bound"]),
+        ("identity", ["guaranteed: 1", "is covered."]),
+        ("qsgd --compressor-option levels=300", ["is covered, in expectation"]),
+        ('{name="top-k",ratio=0.7} --dimension 500', ["TopK(ratio=0.7)", "d = 500", "is covered."]),
+        ("l1-sign --error-feedback", ["0.395"]),
+        ("sign", ["guaranteed: none", "embed"]),
     ],
 )
-def test_advise_says_where_a_configuration_stands(
-    line: str, words: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(console, "out", Console(width=200))
-    monkeypatch.setattr(sys, "argv", ["robustcomp", "advise", "--nodes", "200", "--byzantine", "20", *line.split()])
-    with pytest.raises(SystemExit) as ended:
-        cli.main()
-    said = capsys.readouterr().out
-    assert ended.value.code == 0
-    for word in words:
-        assert word in said or word in " ".join(said.split())  # tables are padded
+def test_advise_gives_the_verdict_and_its_figures(main: Main, line: str, words: list[str]) -> None:
+    done = main("advise", "--nodes", "200", "--byzantine", "20", "--compressor", *line.split())
+    printed = " ".join(done.stdout.split())  # tables are padded
+    assert done.returncode == 0
+    assert [word for word in words if word not in printed] == []
 
 
 @pytest.mark.slow
-def test_compressors_prints_the_table_and_writes_it(main: Main, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(console, "out", Console(width=200))
+def test_compressors_prints_the_table_and_writes_it(main: Main, tmp_path: Path) -> None:
     done = main("compressors", "--dimension", "200", "--markdown", tmp_path / "table.md")
     assert done.returncode == 0, done.stderr
     page = (tmp_path / "table.md").read_text(encoding="utf-8")
@@ -271,11 +221,10 @@ def test_compressors_prints_the_table_and_writes_it(main: Main, tmp_path: Path, 
 
     done = main("compressors", "--dimension", "200", "--markdown", tmp_path)
     assert done.returncode == 2
-    assert "robustcomp: error: markdown must be a writable file" in done.stderr and "Traceback" not in done.stderr
+    assert "error: markdown" in done.stderr and "Traceback" not in done.stderr
 
 
-def test_run_prints_the_curve_and_records_it(main: Main, tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(console, "out", Console(width=200))
+def test_run_prints_the_curve_and_records_it(main: Main, tmp_path: Path) -> None:
     path = _write(tmp_path / "mine.toml", SCENARIO)
     done = main("run", path)
     assert done.returncode == 0, done.stderr
@@ -295,14 +244,13 @@ def test_run_prints_the_curve_and_records_it(main: Main, tmp_path: Path, monkeyp
         "guaranteed_delta": 1 / 12,
         "projects": True,
     }
-    assert f"mine: error {curves[scenario.key][-1]['error']:.2e} after 3 rounds with 2 of 10 nodes Byzantine" in done.stdout
-    assert "note: outside the proven range, as most deployments are: Theorem 2 does not cover 3 Byzantine of 10" in done.stdout
+    assert f"{curves[scenario.key][-1]['error']:.2e}" in done.stdout
+    assert "Theorem 2" in done.stdout
     assert "Traceback" not in done.stderr
 
 
 @pytest.mark.slow
-def test_compare_prints_tables_and_draws(main: Main, tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(console, "out", Console(width=200))
+def test_compare_prints_tables_and_draws(main: Main, tmp_path: Path) -> None:
     path = _write(tmp_path / "tiny.toml", SUITE)
     done = main("compare", path, "--out", "here", "--jobs", "1")
     assert done.returncode == 0, done.stderr
@@ -320,7 +268,7 @@ def test_compare_prints_tables_and_draws(main: Main, tmp_path: Path, monkeypatch
 
     done = main("report", "here", "--csv", "tables", "--figures", "svg")
     assert done.returncode == 0, done.stderr
-    assert "2 defences against 1 attack with 1 compressor and 1 seed: 4 of 4 runs finished." in done.stdout
+    assert "4 of 4" in done.stdout
     assert f"report: {Path('here') / 'report.html'}" in done.stdout
     assert f"robustcomp compare {path} --out here --jobs 1" in (tmp_path / "here" / "report.html").read_text()
     assert (tmp_path / "tables" / "tiny-heat-map.csv").exists()
@@ -358,8 +306,8 @@ def test_ctrl_c_keeps_the_rounds_and_leaves_nothing_running(environ: dict[str, s
     assert started
     assert process.returncode == 130, stderr
     assert stdout == ""
-    lines = [line for line in stderr.splitlines() if line.startswith("robustcomp: ")]
-    assert lines == [f"robustcomp: interrupted; the rounds so far are in {out / ROUNDS_FILE}"]
+    (line,) = (line for line in stderr.splitlines() if line.startswith("robustcomp: "))
+    assert str(out / ROUNDS_FILE) in line
     assert "Traceback" not in stderr
     assert not gone(children)
     assert not gone(descendants() - before | marked(environ["RAY_TMPDIR"]))

@@ -23,12 +23,6 @@ from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.theory import noise_for, privacy_spent
 from flwr_robustcomp.wire import privacy
 from tests.checkpoints.wards import Wards, needs_accountant
-from tests.support.command_line import caller
-
-
-@pytest.fixture
-def main(tmp_path, monkeypatch, capsys):
-    return caller(tmp_path, monkeypatch, capsys)
 
 
 def train(wards, folder, rounds, stock=None, watch=lambda *_: None, grid=None, **options):

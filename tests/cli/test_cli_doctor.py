@@ -25,7 +25,7 @@ def test_without_kernels_it_says_how_to_get_them(monkeypatch: pytest.MonkeyPatch
 
 def test_what_is_not_installed_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "package_version", lambda name="flwr-robustcomp": None)
-    assert dict(doctor.findings())["ray"] == "not installed; for simulations on Ray: the extra simulation"
+    assert "extra simulation" in dict(doctor.findings())["ray"]
 
 
 @pytest.mark.parametrize(

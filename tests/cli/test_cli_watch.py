@@ -27,15 +27,9 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_into_a_pipe_the_terminal_view_is_printed_once(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(sys, "argv", ["robustcomp", "watch", str(folder), "--tui"])
-    monkeypatch.setattr("flwr_robustcomp.cli.console.out", type(cli.console.out)(width=140))  # writes to the captured stream
-    with pytest.raises(SystemExit) as ended:
-        cli.main()
-    assert not ended.value.code
-    assert "ward: round 1" in capsys.readouterr().out
+def test_into_a_pipe_the_terminal_view_is_printed_once(folder: Path, main: Main) -> None:
+    done = main("watch", folder, "--tui")
+    assert (done.returncode, done.stdout.count("ward: round 1")) == (0, 1)
 
 
 def test_control_characters_in_any_name_stay_text(tmp_path: Path, main: Main) -> None:
@@ -57,7 +51,7 @@ def test_the_console_escapes_styled_text_too(capsys: pytest.CaptureFixture[str])
 def test_a_host_that_is_none_of_this_machines_is_one_line(folder: Path, main: Main, host: str) -> None:
     done = main("watch", folder, "--host", host)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1)
-    assert f"host must be a name or an IPv4 address of this machine, got {host!r}" in done.stderr
+    assert "error: host" in done.stderr and repr(host) in done.stderr
 
 
 @pytest.mark.processes

@@ -41,7 +41,7 @@ def test_a_node_that_comes_back_empty_gets_the_model_in_the_same_round(stories: 
     node = stories.ids["restarted"]
     assert stories.ids_after["restarted"] == node  # Flower knows it by its key
     (line,) = stories.packed.lines(node, "gets the model again")
-    assert re.search(r"the message builds on version \d+ \(\w+\), this node holds no version", line)
+    assert re.search(r"version \d+ .*no version", line)
 
 
 def test_a_node_that_sleeps_gets_what_it_missed(stories: Stories) -> None:
@@ -56,7 +56,7 @@ def test_a_liar_costs_itself_a_second_message_and_nobody_else_anything(stories: 
     liar = stories.ids["liar"]
     again = stories.packed.lines(liar, "gets the model again")
     assert again
-    assert all(re.search(r"the message builds on version \d+ .*this node holds no version", line) for line in again)
+    assert all(re.search(r"version \d+ .*no version", line) for line in again)
     assert len(again) <= 2 * ROUNDS  # once in training, once in evaluation
     assert stories.packed.lines(liar, "version 999 (") != []
 

@@ -109,6 +109,6 @@ def test_a_round_goes_on_at_the_deadline(federation, tmp_path: Path) -> None:
     assert first["robustcomp.late-nodes"] == sorted([ids["slow"], ids["stalls"]]) and first["robustcomp.kept"] == 3
     assert second["robustcomp.late-nodes"] == [ids["stalls"]] and second["robustcomp.kept"] == 4
     assert "robustcomp.waited" in first and "robustcomp.waited" in second
-    assert re.search(rf"replies to earlier rounds, after these had gone on: {ids['slow']} \(\d", played.log)
+    assert re.search(rf"earlier rounds.*{ids['slow']} \(\d", played.log)
     rejected = re.findall(r"rejected node (\d+) \(error-reply\): .*the reply cannot be downloaded: (\w+)", played.log)
     assert rejected == [(str(ids["unreadable"]), "DecodeError")] * 2

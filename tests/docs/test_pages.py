@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from flwr.clientapp.mod import fixedclipping_mod
 
+from benchmarks.apps.folders import changed_lines
 from flwr_robustcomp import CompressionMod, Drive, Settings, to_arrays
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.simulations import InProcessGrid
@@ -20,7 +21,7 @@ from tests.docs.blocks import PAGES, ROOT, Block, blocks_of
 from tests.docs.commands import agrees, check, lines, run
 from tests.support.apps import app, gaussian_model
 from tests.support.effort import EXHAUSTIVE
-from tests.support.quickstart import difference
+from tests.support.quickstart import QUICKSTART
 
 COMMANDS_RUN = {"docs/guide/simulate.md", "docs/reference/operations.md", "docs/reference/extending.md"}
 """Pages whose `robustcomp` commands are run, in a folder that holds the files that their blocks name."""
@@ -91,7 +92,7 @@ def _shell(block):
 @pytest.mark.parametrize("page", ["README.md", "docs/guide/start.md"])
 def test_the_diffs_are_those_between_the_quickstarts(page):
     shown = [block.text.splitlines() for block in blocks_of(page) if block.language == "diff"]
-    assert shown == [[f" # {name}", *difference()[name]] for name in ("client_app.py", "server_app.py")]
+    assert shown == [[f" # {name}", *changed_lines(QUICKSTART)[name]] for name in ("client_app.py", "server_app.py")]
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,7 @@
 """Buffers that nodes set, variances and control variates give an attacker nothing."""
 
+import functools
+
 import numpy as np
 import pytest
 
@@ -59,11 +61,15 @@ ATTACKS = {
 }
 
 
+@functools.cache
+def strict_sum(attack):
+    return summed(attack, strategy={"strict": True})["c"]  # these nodes agree at first, and never undo an attack
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_summed_changes_pass_the_defence(attack):
-    strict = {"strict": True}  # these nodes agree at first, and never undo an attack
-    assert abs(summed(ATTACKS[attack], strategy=strict)["c"] - summed(strategy=strict)["c"]).max() < 0.1
+    assert abs(strict_sum(ATTACKS[attack]) - strict_sum(None)).max() < 0.1
 
 
 @pytest.mark.slow

@@ -227,9 +227,9 @@ def test_the_setting_that_a_refusal_names_lifts_the_limit(kind):
         )
 
     with pytest.raises(ConfigurationError, match="size") as refusal:
-        App(train, 3, {}).run(Collecting(), FIRST, 3)
+        App(train, 2, {}).run(Collecting(), FIRST, 3)
     key = re.search(r"robustcomp\.([a-z_.]*[a-z])", str(refusal.value))[1]
-    app = App(train, 3, {key: 8})
+    app = App(train, 2, {key: 8})
     app.run(Collecting(), FIRST, 1)
     assert not app.rejections and all(app.strategy.got)
 

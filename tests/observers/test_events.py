@@ -75,7 +75,7 @@ def test_an_observer_that_fails_costs_neither_the_run_nor_the_others(caplog: pyt
     assert _order(told) == _order(tape)
     assert [report.skipped for report in strategy.reports] == [None] * ROUNDS
     lines = [record.getMessage() for record in caplog.records if "Broken failed" in record.getMessage()]
-    assert "Broken failed, and the run goes on: OSError('No space left on device')" in lines
+    assert any("No space left on device" in line for line in lines)
     assert all("\n" not in line for line in lines)
 
 

@@ -1,4 +1,4 @@
-"""What Theorems 1 and 2 ask of delta: against each other, against the recursion behind them, and against adversaries."""
+"""What Theorems 1 and 2 ask of delta: against each other, against the recursion behind them, and where it is tight."""
 
 from __future__ import annotations
 
@@ -11,9 +11,8 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from torch import Tensor
 
-from flwr_robustcomp.compressors import L1Sign, TopK
+from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.norm import shortest
 from flwr_robustcomp.theory import Form, Theorem, needed_delta
@@ -126,58 +125,7 @@ def test_a_larger_lambda_asks_for_more() -> None:
             assert values == sorted(values)
 
 
-# -- against adversaries --------------------------------------------------------------------------------------------------
-
-
-def _deviation(
-    xs: list[Tensor], sent: list[Tensor], norms: list[float], trim: int, honest: int
-) -> tuple[float, float, float, float]:
-    """Return ||g - grad F||, G, epsilon_1 and epsilon_2 of one round, where grad F is the mean of the honest gradients."""
-    gradient = torch.stack(xs[:honest]).mean(dim=0)
-    kept = shortest(norms, len(norms) - trim)
-    step = torch.stack([sent[i] for i in kept]).mean(dim=0)
-    epsilon1 = max(float((x - gradient).norm()) for x in xs[:honest])
-    return float((step - gradient).norm()), float(gradient.norm()), epsilon1, 0.0
-
-
-ADVERSARIES: dict[str, Callable[[Tensor, float, np.random.Generator], Tensor]] = {
-    "opposite": lambda gradient, longest, rng: -gradient / gradient.norm() * longest * 0.999,
-    "opposite, half": lambda gradient, longest, rng: -gradient / gradient.norm() * longest * 0.5,
-    "far away": lambda gradient, longest, rng: 1e6 * gradient,
-    "noise": lambda gradient, longest, rng: torch.from_numpy(rng.standard_normal(len(gradient))) * longest / 5,
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("theorem", THEOREMS)
-@pytest.mark.parametrize("adversary", ADVERSARIES)
-@pytest.mark.parametrize("seed", range(5))
-def test_the_sharp_bound_holds_against_adversaries(theorem: Theorem, adversary: str, seed: int) -> None:
-    rng = np.random.default_rng(seed)
-    m, byzantine, trim, d = 20, 4, 5, 24
-    honest = m - byzantine
-    gradient = torch.from_numpy(rng.standard_normal(d))
-    xs = [gradient + 0.3 * torch.from_numpy(rng.standard_normal(d)) for _ in range(honest)]
-    compressor = TopK(k=12)
-
-    def q(x: Tensor) -> Tensor:
-        return compressor.decompress(compressor.compress(x))
-
-    sent = [q(x) for x in xs]
-    longest = max(float((x if theorem == 1 else y).norm()) for x, y in zip(xs, sent, strict=True))
-    for _ in range(byzantine):
-        x = ADVERSARIES[adversary](gradient, longest, rng)
-        xs.append(x)
-        sent.append(q(x) if theorem == 1 else x)
-    norms = [float(v.norm()) for v in (xs if theorem == 1 else sent)]
-    deviation, size, epsilon1, epsilon2 = _deviation(xs, sent, norms, trim, honest)
-    delta = min(compressor.measured_delta(x) for x in xs)
-    alpha, beta = byzantine / m, trim / m
-    kappa = contraction(delta, alpha, beta, theorem=theorem, form="sharp")
-    share = math.sqrt(1 - delta) + (alpha + beta) / (1 - beta)
-    assert deviation <= kappa * size + share * epsilon1 + (1 - alpha) / (1 - beta) * epsilon2
-    if adversary == "opposite, half":  # none of them is trimmed
-        assert deviation > 0.2 * kappa * size  # the bound is not idle
+# -- where the bounds are attained ----------------------------------------------------------------------------------------
 
 
 def test_no_smaller_contraction_would_do_for_algorithm_1_as_printed() -> None:

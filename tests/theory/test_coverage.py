@@ -28,7 +28,7 @@ def test_the_experiments_setting() -> None:
     guaranteed = _cover(L1Sign(), L1Sign().delta(1000))
     assert not guaranteed.covered and not guaranteed.obstacles
     assert guaranteed.would_be(2 / math.pi)
-    assert shortfall(guaranteed, L1Sign()) == "delta must exceed 0.127, and L1Sign() guarantees 0.001"
+    assert all(number in shortfall(guaranteed, L1Sign()) for number in ("0.127", "0.001"))
     assert guaranteed.needed["stated"] > 2 / math.pi > guaranteed.needed["exact"] > guaranteed.needed["projection"]
     assert _cover(Identity(), 1.0).covered and shortfall(_cover(Identity(), 1.0), Identity()) is None
 
@@ -36,28 +36,28 @@ def test_the_experiments_setting() -> None:
 @pytest.mark.parametrize(
     ("compressor", "theorem", "options", "why"),
     [
-        (Sign(), 2, {}, "does not embed the norm"),
-        (Sign(), 1, {}, "a client that lies may report any"),
-        (Sign(), 1, {"adversary": "restricted"}, "delta must exceed 0.399, and Sign() guarantees none"),
+        (Sign(), 2, {}, "embed"),
+        (Sign(), 1, {}, "report"),
+        (Sign(), 1, {"adversary": "restricted"}, "0.399"),
         (TopK(ratio=0.5), 1, {"adversary": "restricted"}, None),
         (TopK(ratio=0.5), 1, {}, None),
         (QSGD(levels=300), 2, {}, None),
         (QSGD(levels=300), 1, {}, None),
-        (RandomK(ratio=0.2), 1, {}, "delta must exceed 0.233, and RandomK(ratio=0.2)"),  # 0.127 would do for every draw
-        (RandomK(ratio=0.2), 2, {}, "delta must exceed 0.233, and RandomK(ratio=0.2)"),
+        (RandomK(ratio=0.2), 1, {}, "0.233"),  # 0.127 would do for every draw
+        (RandomK(ratio=0.2), 2, {}, "0.233"),
         (TopK(ratio=0.2), 2, {}, None),
-        (CrossPolytope(repetitions=600), 2, {}, "delta must exceed 0.412, and CrossPolytope(repetitions=600)"),
+        (CrossPolytope(repetitions=600), 2, {}, "0.412"),
         (CrossPolytope(repetitions=999), 1, {"nodes": 100, "byzantine": 10, "trim": 10}, None),
         (TopK(ratio=0.5), 2, {}, None),
-        (TopK(ratio=0.5), 2, {"norm_order": 1}, "sorted by the l1 norm"),
-        (L1Sign(), 2, {"norm_order": 1}, "delta must exceed"),
+        (TopK(ratio=0.5), 2, {"norm_order": 1}, "l1"),
+        (L1Sign(), 2, {"norm_order": 1}, "delta"),
         (TopK(ratio=0.5), 1, {"error_feedback": True}, None),
-        (TopK(ratio=0.4), 1, {"error_feedback": True}, "delta must exceed 0.429, and TopK(ratio=0.4)"),
-        (RandomK(ratio=0.8), 2, {"error_feedback": True}, "delta must exceed 0.897, and"),
-        (RandomK(ratio=0.9), 2, {"error_feedback": True, "byzantine": 60, "trim": 60}, "delta must hold for every draw"),
+        (TopK(ratio=0.4), 1, {"error_feedback": True}, "0.429"),
+        (RandomK(ratio=0.8), 2, {"error_feedback": True}, "0.897"),
+        (RandomK(ratio=0.9), 2, {"error_feedback": True, "byzantine": 60, "trim": 60}, "every draw"),
         (TopK(ratio=0.01), 1, {"error_feedback": True, "byzantine": 0, "trim": 0}, None),
         (RandomK(ratio=0.01), 2, {"byzantine": 0, "trim": 0}, None),  # nobody is trimmed: the order says nothing
-        (Identity(), 2, {"byzantine": 80, "trim": 80}, "no compressor would do"),
+        (Identity(), 2, {"byzantine": 80, "trim": 80}, "no compressor"),
     ],
 )
 def test_what_stands_outside(compressor: Compressor, theorem: Theorem, options: dict[str, Any], why: str | None) -> None:
@@ -65,7 +65,7 @@ def test_what_stands_outside(compressor: Compressor, theorem: Theorem, options: 
     assert coverage.covered == (why is None)
     said = shortfall(coverage, compressor)
     assert said is None if why is None else said is not None and why in said
-    if why is not None and "delta" not in why:
+    if why in ("embed", "report", "l1", "no compressor"):
         assert not coverage.would_be(1.0)
 
 

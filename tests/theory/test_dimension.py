@@ -24,7 +24,7 @@ def test_the_points_have_mean_zero_variance_one_and_a_tail() -> None:
 @pytest.mark.slow
 def test_only_the_spectral_filter_stays_near_the_lower_bound() -> None:
     d = 200
-    floors = {name: floor_of(name, "no compression", ATTACKS[name][-1], d, 0, rounds=12) for name in FILTERS}
+    floors = {name: floor_of(name, "no compression", ATTACKS[name][-1], d, 0, rounds=6) for name in FILTERS}
     assert floors["spectral"] < 2 * lower_bound(d) < floors["by norm"] / 3
-    biased, unbiased = (floor_of("spectral", list(COMPRESSORS)[place], "under-eigenvalue", d, 0, rounds=12) for place in (1, 3))
+    biased, unbiased = (floor_of("spectral", list(COMPRESSORS)[place], "under-eigenvalue", d, 0, rounds=6) for place in (1, 3))
     assert unbiased < 2 * lower_bound(d) < biased

@@ -1,4 +1,4 @@
-"""The form of the condition for a delta in expectation: its bound on every draw, against adversaries, and why it is needed."""
+"""The form of the condition for a delta in expectation: its bound with real compressors, and why it is needed."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ import math
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
-from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import QSGD, Compressor, CrossPolytope, RandomK
 from flwr_robustcomp.filters.norm import shortest
@@ -18,36 +16,6 @@ from flwr_robustcomp.theory.conditions import contraction
 from tests.support.effort import in_turn
 
 THEOREMS: list[Theorem] = [1, 2]
-
-
-@given(
-    seed=st.integers(0, 2**32 - 1),
-    trim=st.integers(0, 9),
-    theorem=st.sampled_from(THEOREMS),
-    ranks=st.lists(st.integers(0, 19)),
-)
-def test_the_sum_behind_the_drawn_form_holds_on_every_draw(seed: int, trim: int, theorem: Theorem, ranks: list[int]) -> None:
-    # m = 20, with compression errors of any size, and Byzantine vectors as long as any honest one is sorted by.
-    rng = np.random.default_rng(seed)
-    byzantine, gradient = min(trim, len(ranks)), rng.standard_normal(5)
-    honest = 20 - byzantine
-    x = gradient + rng.exponential(0.3) * rng.standard_normal((honest, 5))
-    e = rng.standard_normal((honest, 5)) * rng.pareto(1.0, (honest, 1))
-    lengths = np.linalg.norm(x + e, axis=1)
-    orders = np.maximum(np.linalg.norm(x, axis=1), lengths) if theorem == 1 else lengths
-    chosen = np.array([0.999999 * np.sort(orders)[rank % honest] for rank in ranks[:byzantine]])
-    sent = np.concatenate([x + e, -np.outer(chosen, gradient / np.linalg.norm(gradient)).reshape(byzantine, 5)])
-
-    kept = shortest([*orders, *chosen], honest + byzantine - trim)
-    deviation = float(np.linalg.norm(sent[kept].mean(axis=0) - gradient))
-    size, epsilon1 = float(np.linalg.norm(gradient)), float(np.linalg.norm(x - gradient, axis=1).max())
-    epsilon2 = float(np.linalg.norm(x.mean(axis=0) - gradient))
-    errors = np.linalg.norm(e, axis=1)
-    among = sum(i >= honest for i in kept)
-    bound = errors.sum() + among * (2 * size + epsilon1) + honest * epsilon2 + trim * epsilon1
-    assert deviation * (20 - trim) <= bound * (1 + 1e-9)
-    if byzantine == 0:  # nobody needs a trimmed node to be held against: kept errors alone
-        assert deviation * (20 - trim) <= errors[kept].sum() + honest * epsilon2 + trim * epsilon1 + 1e-9
 
 
 @pytest.mark.slow

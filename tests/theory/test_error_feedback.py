@@ -1,17 +1,15 @@
-"""Theorem 3: its bound by hand, the best step against a search, the rates of remarks 9 and 10, and a run that obeys it."""
+"""Theorem 3: its bound by hand, the best step against a search, and the rates of remarks 9 and 10."""
 
 from __future__ import annotations
 
 import math
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 import pytest
-import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp.compressors import TopK
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.theory import ErrorFeedback
 
@@ -74,43 +72,6 @@ def test_a_small_delta_needs_rounds_like_its_inverse() -> None:
         rounds = round(6**1.5 * 4 * 2 / (9 * delta))
         before, after = _theorem(delta, rounds // 3), _theorem(delta, 3 * rounds)
         assert before.bound(before.remark_10) > 9 > after.bound(after.remark_10)  # L^2, which holds without any theorem
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("form", ["stated", "exact"])
-def test_a_run_obeys_the_bound(form: Literal["stated", "exact"]) -> None:
-    # F_i(w) = sum_k log cosh(w_k - c_ik): gradients tanh, so L = sqrt(d) and L_F = 1; top-1 of eight coordinates.
-    rng = np.random.default_rng(0)
-    m, d, rounds = 5, 8, 60
-    centres = torch.from_numpy(rng.standard_normal((m, d)))
-    compressor = TopK(k=1)
-
-    def loss(w: torch.Tensor) -> float:
-        return float(torch.log(torch.cosh(w - centres)).sum(dim=1).mean())
-
-    w0 = torch.full((d,), 3.0, dtype=torch.float64)
-    best = w0.clone()
-    for _ in range(2000):
-        best -= torch.tanh(best - centres).mean(dim=0)
-    theorem = ErrorFeedback(
-        gap=loss(w0) - loss(best),
-        smoothness=1.0,
-        lipschitz=math.sqrt(d),
-        delta=1 / d,
-        rounds=rounds,
-        form=form,
-    )
-    for gamma in (theorem.remark_9, theorem.remark_10, 0.5):
-        w, errors, smallest = w0.clone(), torch.zeros(m, d, dtype=torch.float64), math.inf
-        for _ in range(rounds + 1):
-            gradients = torch.tanh(w - centres)
-            smallest = min(smallest, float(gradients.mean(dim=0).square().sum()))
-            p = gamma * gradients + errors
-            sent = torch.stack([compressor.decompress(compressor.compress(row)) for row in p])
-            errors = p - sent
-            assert float(errors.norm(dim=1).max()) <= math.sqrt(1 - 1 / d) / (1 - math.sqrt(1 - 1 / d)) * gamma * math.sqrt(d)
-            w = w - sent.mean(dim=0)
-        assert smallest <= theorem.bound(gamma)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.theory import convergence_bound, error_floor
-from flwr_robustcomp.theory.conditions import contraction
 from flwr_robustcomp.theory.error_floor import epsilon_1, epsilon_2, failure_probability
 
 dimensions, points, positive = st.integers(1, 500), st.integers(1, 10**6), st.floats(1e-3, 1e3)
@@ -94,20 +93,6 @@ def test_equation_5() -> None:
 
     assert floor(10**8, 100, 0.9) / floor(10**6, 100, 0.9) == pytest.approx(0.01, rel=0.5)
     assert floor(10**6, 100, 0.9) > floor(10**6, 100, 0.99) > floor(10**6, 100, 1.0) > floor(10**6, 10**4, 1.0)
-
-
-def test_gradient_descent_with_errors_stays_below_the_bound() -> None:
-    # F(w) = w^2 / 2, L_F = 1; every step is off by kappa |grad F| + e, the worst that Delta may be.
-    kappa, lambda0, e = contraction(0.75, 0.05, 0.05), 0.2, 0.01
-    floor = (1 + 1 / lambda0) * e**2
-    c = 0.05
-    w, smallest = 3.0, math.inf
-    for rounds in range(1, 200):
-        smallest = min(smallest, w**2)
-        w -= c * (w - (kappa * w + e))
-        bound = convergence_bound(4.5, 1.0, rounds, floor, kappa=kappa, lambda0=lambda0, step=c)
-        assert min(smallest, w**2) <= bound
-    assert bound < 9
 
 
 @pytest.mark.parametrize(

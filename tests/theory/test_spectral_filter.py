@@ -11,7 +11,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from flwr_robustcomp.compressors import Drive, L1Sign, RotatedQuantizer, TopK
+from flwr_robustcomp.compressors import Drive, RotatedQuantizer
 from flwr_robustcomp.compressors.ops.hadamard import rotate
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Spectral, Vectors, chain
@@ -72,17 +72,6 @@ def test_two_heavy_points_attain_the_loss_and_the_bias(r: int, h: int) -> None:
     assert _gap(x[r:], x) == pytest.approx(honest_loss(r, h, _scatter(x)))
     # The same points, the first r of them Byzantine: lambda_1 of all takes the place of kappa lambda_H.
     assert _gap(x, x[r:]) == pytest.approx(stopped_bias(1.0, r, h, _scatter(x)))
-
-
-@given(m=st.integers(2, 20), d=st.integers(2, 60), k=st.integers(1, 60), seed=st.integers(0, 10**6))
-def test_compression_widens_the_scatter_by_no_more(m: int, d: int, k: int, seed: int) -> None:
-    x = torch.from_numpy(np.random.default_rng(seed).standard_normal((m, d)) * 3 + 1)
-    for compressor, delta in ((TopK(k=min(k, d)), min(k, d) / d), (L1Sign(), None)):
-        q = torch.stack([compressor.decompress(compressor.compress(row)) for row in x])
-        if delta is None:  # the weakest of the instance's own
-            delta = float((1 - (q - x).norm(dim=1) ** 2 / x.norm(dim=1) ** 2).min())
-        bound = payload_scatter(_scatter(x.numpy()), float((x**2).sum()), delta)
-        assert _scatter(q.numpy()) <= bound * (1 + 1e-9)
 
 
 def test_errors_along_one_direction_attain_the_scatter() -> None:

@@ -36,4 +36,4 @@ def test_of_many_nodes_those_left_out_most_often_are_shown() -> None:
     fates = fates_of(records, 1000, {3})
     assert len(fates.names) == 40
     assert "7" in fates.names
-    assert fates.notes == ["960 other nodes, left out less often or never, are not shown."]
+    assert ["960" in note for note in fates.notes] == [True]

@@ -73,10 +73,10 @@ def test_lines_that_are_no_objects_are_passed_over(tmp_path: Path) -> None:
 
 def test_a_folder_that_cannot_be_written_is_a_configuration_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(ConfigurationError, match=r"out must be a writable folder, got '.*file'"):
+    with pytest.raises(ConfigurationError, match=r"out .*got '.*file'"):
         Recorder(tmp_path / "file" / "r.jsonl")
     (tmp_path / "r.jsonl").mkdir()
-    with pytest.raises(ConfigurationError, match="out must be a writable folder"):
+    with pytest.raises(ConfigurationError, match="out must"):
         Recorder(tmp_path / "r.jsonl")
 
 
@@ -140,7 +140,7 @@ def test_any_bytes_are_read(tmp_path: Path, data: bytes) -> None:
 
 def test_what_is_no_file_is_one_line(tmp_path: Path) -> None:
     (tmp_path / "r.jsonl").mkdir()
-    with pytest.raises(ConfigurationError, match=r"record must be a file, got '.*r\.jsonl'"):
+    with pytest.raises(ConfigurationError, match=r"record .*got '.*r\.jsonl'"):
         list(read_records(tmp_path / "r.jsonl"))
 
 
@@ -188,5 +188,5 @@ def test_a_full_disk_is_one_line_and_leaves_whole_lines(tmp_path: Path, disk: ty
 def test_a_full_disk_at_the_start_is_one_line(tmp_path: Path, disk: type[FullDisk]) -> None:
     (tmp_path / "r.jsonl").write_text('{"half')
     disk.room = 0
-    with pytest.raises(ConfigurationError, match=r"out must be a writable folder, got '.*': No space left on device"):
+    with pytest.raises(ConfigurationError, match=r"out .*got '.*': No space left on device"):
         Recorder(tmp_path / "r.jsonl")

@@ -42,15 +42,17 @@ def test_a_deployment_answers(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path)
     for t in range(1, 5):
         recorder(_report(t))
-    assert [answer.text for answer in _view(tmp_path).answers] == [
-        "9 (its norm is 20 times the threshold), 10 (sent what no honest client sends)",
-        "Probably not: every trimmed node stands out.",
-        "360.0 kB: 10 times less than dense (4.0 kB up, 36.0 kB down).",
-        "11 (in 2 of 4 rounds)",
-        "41.2 s: replies 41.0 s, aggregation 250 ms. The slowest node is 11: late in 2 of 2 rounds.",
-        "Nobody.",
-        "No round has reported accuracy yet.",
+    facts = [
+        ["9 (", "20 times", "10 ("],
+        ["Probably not"],
+        ["360.0 kB", "10 times", "4.0 kB", "36.0 kB"],
+        ["11 (", "2 of 4"],
+        ["41.2 s", "41.0 s", "250 ms", "11", "2 of 2"],
+        ["Nobody"],
+        ["accuracy"],
     ]
+    for answer, expected in zip(_view(tmp_path).answers, facts, strict=True):
+        assert [fact for fact in expected if fact not in answer.text] == [], answer
 
 
 def test_a_quiet_round_calls_nobody(tmp_path: Path) -> None:

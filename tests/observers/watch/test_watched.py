@@ -52,5 +52,5 @@ def test_a_record_that_begins_anew_is_read_anew(tmp_path: Path) -> None:
 
 
 def test_a_folder_without_a_record_is_one_line(tmp_path: Path) -> None:
-    with pytest.raises(ConfigurationError, match=r"folder must be one that a run writes .* start the run first"):
+    with pytest.raises(ConfigurationError, match="folder"):
         Watched(tmp_path)
