@@ -15,7 +15,6 @@ from flwr_robustcomp import (
     Arrivals,
     ConfigurationError,
     Decompressed,
-    Drive,
     L1Sign,
     NormThreshold,
     RobustCompressed,
@@ -401,7 +400,7 @@ def test_the_mod_does_what_the_run_config_of_the_message_says() -> None:
         assert MODEL_ARRAY in replied(reply)
         assert len(context.state.array_records) == 1  # the residual
     (array,) = replied(client(request(model), node())).values()
-    assert array.stype == stype_of(Drive())  # the default, where there is no table
+    assert array.stype == stype_of(Arraywise())  # the default, where there is no table
 
 
 def test_a_run_on_a_grid() -> None:

@@ -12,7 +12,7 @@ import pytest
 from flwr.clientapp.mod import fixedclipping_mod
 
 from benchmarks.apps.folders import changed_lines
-from flwr_robustcomp import CompressionMod, Drive, Settings, to_arrays
+from flwr_robustcomp import Arraywise, CompressionMod, Settings, to_arrays
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -123,6 +123,6 @@ def test_output_is_compared_by_its_words_and_not_its_figures() -> None:
 def test_the_private_threshold_of_the_privacy_page_trains():
     scope = {}
     exec("\n".join(block.text for block in blocks_of("docs/reference/privacy.md")), scope)
-    client = app(lambda w: {name: tensor - 1 for name, tensor in w.items()}, [CompressionMod(Drive()), fixedclipping_mod])
+    client = app(lambda w: {name: tensor - 1 for name, tensor in w.items()}, [CompressionMod(Arraywise()), fixedclipping_mod])
     with InProcessGrid(client, 10) as grid:
         assert scope["run"](grid, to_arrays(gaussian_model())).train_metrics_clientapp[3]["robustcomp.kept"] == 8
