@@ -24,12 +24,10 @@ if TYPE_CHECKING:
     from flwr_robustcomp.filters.multi_krum import MultiKrum
     from flwr_robustcomp.filters.nearest_neighbor_mixing import NearestNeighborMixing
     from flwr_robustcomp.filters.norm import Norm
-    from flwr_robustcomp.filters.opposition import Opposition
     from flwr_robustcomp.filters.over_time import OverTime
-    from flwr_robustcomp.filters.profile import Profile
     from flwr_robustcomp.filters.sign_guard import SignGuard
     from flwr_robustcomp.filters.similarity import VectorSpread
-    from flwr_robustcomp.filters.spectral import Directions, Groups, Spectral
+    from flwr_robustcomp.filters.spectral import Directions, Spectral
     from flwr_robustcomp.filters.vectors import Beside, Matrix, Root, Vectors
     from flwr_robustcomp.filters.zeno import Zeno
 else:
@@ -49,7 +47,6 @@ __all__ = [
     "Flame",
     "FoolsGold",
     "GeometricMedian",
-    "Groups",
     "Length",
     "LooseClipping",
     "Matrix",
@@ -57,9 +54,7 @@ __all__ = [
     "NearestNeighborMixing",
     "Norm",
     "NormClipping",
-    "Opposition",
     "OverTime",
-    "Profile",
     "Root",
     "SignGuard",
     "Spectral",
@@ -82,16 +77,13 @@ FILTERS: Registry[type[Filter]] = Registry.of(
         "flame": "filters.flame:Flame",
         "fools-gold": "filters.fools_gold:FoolsGold",
         "geometric-median": "filters.geometric_median:GeometricMedian",
-        "groups": "filters.spectral:Groups",
         "length": "filters.length:Length",
         "loose-clipping": "filters.clipping:LooseClipping",
         "multi-krum": "filters.multi_krum:MultiKrum",
         "nearest-neighbor-mixing": "filters.nearest_neighbor_mixing:NearestNeighborMixing",
         "norm": "filters.norm:Norm",
         "norm-clipping": "filters.clipping:NormClipping",
-        "opposition": "filters.opposition:Opposition",
         "over-time": "filters.over_time:OverTime",
-        "profile": "filters.profile:Profile",
         "sign-guard": "filters.sign_guard:SignGuard",
         "spectral": "filters.spectral:Spectral",
         "zeno": "filters.zeno:Zeno",

@@ -18,14 +18,13 @@ import numpy.typing as npt
 
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.filters.vectors import Matrix, Vectors, scaled_vectors, selection
+from flwr_robustcomp.filters.vectors import Matrix, Vectors, scaled_vectors
 from flwr_robustcomp.filters.weights import counted_shares
 
 __all__ = [
     "Bounds",
     "Filter",
     "Walk",
-    "all_but",
     "bounds_of",
     "chain",
     "chain_as_left",
@@ -33,7 +32,6 @@ __all__ = [
     "check_trim",
     "fitted",
     "kept_rows",
-    "least_suspect",
     "norm_bound_of",
     "own_budgets",
     "shortening",
@@ -131,10 +129,6 @@ class Filter(ABC):
         on that.
         """
 
-    def _lean_combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Return the result of `combine`, or a `Selection` that equals it."""
-        return self.combine(vectors, trim)
-
     @property
     def most_relief(self) -> float:
         """The largest factor by which this filter's clipping is undone after all filters have run; 1 if it is not undone."""
@@ -163,23 +157,9 @@ def trim_of(trim: int | float, m: int) -> int:
 
 def kept_rows(kept: npt.NDArray[np.intp], m: int) -> Matrix:
     """Return the selection matrix that keeps the vectors at the indices ``kept``, shape (len(kept), m)."""
-    return np.asarray(selection(kept, m))
-
-
-def all_but(vectors: Vectors, suspicion: Matrix | None, trim: int) -> Matrix:
-    """Drop up to ``trim`` vectors, highest ``suspicion`` score first, and return the selection matrix of the others.
-
-    Only vectors with a positive score are dropped, and none if ``suspicion`` is None. A vector also stays if it is known to be
-    honest, or if the dropped vectors' total aggregation weight would exceed the share assumed Byzantine (`Weights`).
-    """
-    return kept_rows(least_suspect(vectors, suspicion, trim), len(vectors))
-
-
-def least_suspect(vectors: Vectors, suspicion: Matrix | None, trim: int) -> npt.NDArray[np.intp]:
-    """Return the indices of the vectors that `all_but` keeps."""
-    suspects = [] if suspicion is None else np.argsort(-suspicion, kind="stable")[: (suspicion > 0).sum()].tolist()
-    droppable = suspects if vectors.weights is None else vectors.weights.droppable(suspects)
-    return np.delete(np.arange(len(vectors)), droppable[: max(0, trim)])
+    rows = np.zeros((kept.size, m))
+    rows[np.arange(kept.size), kept] = 1
+    return rows
 
 
 def shortening(lengths: Matrix, radius: float | Matrix) -> Matrix:
@@ -255,11 +235,10 @@ class Walk:
     needs: dict[int, str] = field(default_factory=dict)
 
 
-def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool], *, lean: bool = False) -> Walk:
+def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> Walk:
     """Apply filters in sequence; return the output coefficients, and which filter dropped or down-weighted each vector.
 
-    A filter given too few vectors raises, unless its flag in ``yielding`` is set: then it assumes fewer Byzantine ones. With
-    ``lean``, the coefficients may be a `Selection`.
+    A filter given too few vectors raises, unless its flag in ``yielding`` is set: then it assumes fewer Byzantine ones.
     """
     m = len(vectors)
     total: Matrix | None = None
@@ -278,7 +257,7 @@ def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool], 
             trim = next((t for t in range(trim, 0, -1) if stage.least(t) <= left), 0)
             stage = replaced(stage, trim=trim and trim + taken)
         applied.append(stage)
-        step = (stage._lean_combine if lean else stage.combine)(vectors, trim) if stage.least(trim) <= left else np.eye(left)
+        step = stage.combine(vectors, trim) if stage.least(trim) <= left else np.eye(left)
         if np.ndim(step) != 2 or np.shape(step)[1] != left:
             raise ConfigurationError(
                 f"filter {stage.name!r} must return coefficients of shape (k, {left}), got {np.shape(step)}"
@@ -297,7 +276,7 @@ def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool], 
         if len(applied) < len(filters):
             vectors = vectors.combined(step) if picked is None else vectors.subset(picked)
     if total is None:
-        return Walk(selection(np.arange(m), m) if lean else np.eye(m), applied, reduced_by)
+        return Walk(np.eye(m), applied, reduced_by)
     return Walk(total if relief is None else total * relief[:, None], applied, reduced_by, needs)
 
 

@@ -10,17 +10,11 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters.base import Filter, kept_rows, walk
+from flwr_robustcomp.filters.base import Filter, kept_rows
 from flwr_robustcomp.filters.similarity import VectorSpread, eigenvalue_ratio, spread_of, spread_seen
 from flwr_robustcomp.filters.vectors import Beside, Matrix, Vectors, centred, is_rounding
 
-__all__ = ["Directions", "Groups", "Spectral", "VectorSpread", "eigenvalue_ratio", "spread_of", "spread_seen"]
-
-_COPY = 0.05
-"""Two updates are near-duplicates if their cosine distance is at most this fraction of the median over all pairs."""
-
-_LINE = 0.7
-"""Normalised updates count as collinear if one axis holds more than this fraction of their total squared norm."""
+__all__ = ["Directions", "Spectral", "VectorSpread", "eigenvalue_ratio", "spread_of", "spread_seen"]
 
 _STEPS = 8
 """`Spectral` drops outliers in about this many batches. One at a time is slower, and was no better on a regression task."""
@@ -234,72 +228,3 @@ class Directions(Filter):
         """Run the spectral filter on the vectors scaled to unit norm, and return the selection matrix of those it keeps."""
         units = Vectors.of_gram(vectors.cosines, Beside(weights=vectors.weights, dimension=vectors.dimension))
         return Spectral(trim, self.slack, self.resume_slack).combine(units, trim)
-
-
-@dataclass(frozen=True)
-class Groups(Directions):
-    """Drop colluding groups by a spectral test on the unit vectors, with a high threshold that spares honest non-IID nodes.
-
-    If two vectors are near-duplicates, it instead runs `Directions` and then `Spectral`, both with the usual threshold.
-
-    Parameters
-    ----------
-    trim : int or float
-        t, the number of Byzantine vectors to expect: the most that is dropped.
-    slack, resume_slack : float
-        As for `Directions`.
-    wide_slack : float
-        Takes the place of ``slack`` where no two vectors are nearly copies.
-
-    Notes
-    -----
-    Among 20 nodes with Dirichlet(0.5) labels, the top eigenvalue is 3 to 6 times the (t + 2)-th even without an attack.
-    Colluders do most harm by sending the same vector, and honest nodes do not do that. Colluders who deliberately differ face
-    only ``wide_slack``, so they need another bound, such as per-array and per-coordinate clipping.
-
-    Nothing is dropped if the vectors are nearly collinear and more than t point each way: both sides then hold an honest node.
-    A linear model on raw features looks like that near its optimum, because the intercept is most of every update.
-
-    Examples
-    --------
-    >>> import numpy as np
-    >>> from flwr_robustcomp.filters import Groups, Vectors, chain
-    >>> x = np.vstack([10 + np.eye(5), [[9.0, -9.0, 0.0, 0.0, 0.0]] * 2])
-    >>> chain([Groups(trim=2)], Vectors.of_gram(x @ x.T)).round(1)
-    array([0.2, 0.2, 0.2, 0.2, 0.2, 0. , 0. ])
-    """
-
-    wide_slack: float = 8.0
-
-    name: ClassVar[str] = "groups"
-    shares: ClassVar[bool] = True
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        require(self.slack <= self.wide_slack < math.inf, "wide_slack", self.wide_slack, f"finite and at least {self.slack}")
-
-    def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Run the spectral filter on the unit vectors, and return the selection matrix of those it keeps.
-
-        Its threshold on the eigenvalue ratio is ``wide_slack``. If two vectors are near-duplicates, the stricter ``slack``
-        applies instead, and the unnormalised vectors are filtered too.
-        """
-        if trim and _at_both_ends(vectors, trim):
-            return np.eye(len(vectors))
-        gaps = 1 - vectors.cosines[np.triu_indices(len(vectors), 1)]
-        if trim and gaps.min() <= _COPY * np.median(gaps):
-            both = [kind(trim, self.slack, self.resume_slack) for kind in (Directions, Spectral)]
-            return walk(both, vectors, [True, True]).rows
-        return Directions(trim, self.wide_slack, self.resume_slack).combine(vectors, trim)
-
-
-def _at_both_ends(vectors: Vectors, trim: int) -> bool:
-    """Whether the vectors are nearly collinear, with more than ``trim`` (so at least one honest vector) pointing each way."""
-    line, weights = _LINE * len(vectors), vectors.weights
-    if np.linalg.norm(vectors.cosines) <= line:  # bounds the leading eigenvalue, and spares most rounds the decomposition
-        return False
-    values, eigenvectors = np.linalg.eigh(vectors.cosines)
-    along = eigenvectors[:, -1] if weights is None else np.where(weights.trusted, 0.0, eigenvectors[:, -1])
-    ends = (np.flatnonzero(sign * along > 1e-6).tolist() for sign in (1, -1))
-    by_weight = None if weights is None or weights.by_count else weights
-    return bool(values[-1] > line) and all(len(end) > trim and not (by_weight and by_weight.may_drop(end)) for end in ends)

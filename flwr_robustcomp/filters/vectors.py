@@ -23,7 +23,6 @@ __all__ = [
     "Root",
     "Selection",
     "Vectors",
-    "agreement_of",
     "centred",
     "is_rounding",
     "scaled_vectors",
@@ -38,9 +37,6 @@ _T = TypeVar("_T")
 
 _SAMPLE = 48
 """How many of a large round's vectors stand for all in the statistics of pairs."""
-
-_SHORTEST = 1e-150
-"""A shorter vector has no direction, because its square underflows."""
 
 
 class Implicit(NamedTuple):
@@ -95,8 +91,6 @@ class Beside:
         The number of coordinates in a vector; infinite if unknown.
     array_norms : callable or None
         Returns the l2 norm of each array of each vector, shape (m, arrays), float64.
-    agreement : callable or None
-        Returns each node's mean cosine with the majority, averaged over the last rounds, shape (m,), float64.
 
     Examples
     --------
@@ -115,7 +109,6 @@ class Beside:
     weights: Weights | None = None
     dimension: float = math.inf
     array_norms: Callable[[], Matrix] | None = None
-    agreement: Callable[[], Matrix] | None = None
 
 
 class Vectors:
@@ -171,7 +164,7 @@ class Vectors:
         products = rows @ rows.T if gram is None else gram
         beside = Beside(signs=lambda: signs_of(rows), history=lambda: products)
         plain = cls.of_gram(products)
-        beside = replace(beside, array_norms=lambda: plain.norms[:, None], agreement=lambda: agreement_of(plain, 0))
+        beside = replace(beside, array_norms=lambda: plain.norms[:, None])
         if root is not None:
             root_view = Root(float(np.linalg.norm(root)), rows @ root)
             losses = functools.partial(_distance_losses, rows, root)
@@ -206,11 +199,6 @@ class Vectors:
         if self._implicit:
             return self._implicit.cross(weights)
         return np.asarray(((self.gram - np.diag(self.squares)) * weights).sum(axis=1))
-
-    def cross_cosines(self, weights: Matrix | float = 1.0) -> Matrix:
-        """Return the weighted sum of each vector's cosines with the others, shape (m,)."""
-        lengths = np.where(self.norms > _SHORTEST, self.norms, np.inf)
-        return np.asarray(self.cross_products(weights / lengths) / lengths)
 
     def sample(self) -> Vectors:
         """Return a secret sample of the vectors of a large round, and all those of a small one."""
@@ -250,11 +238,6 @@ class Vectors:
     def array_norms(self) -> Matrix:
         """The l2 norm of each model array within each vector, shape (m, arrays)."""
         return _known(self._beside.array_norms, "array_norms")()
-
-    @functools.cached_property
-    def agreement(self) -> Matrix:
-        """Each node's mean cosine with the majority of the updates, averaged over recent rounds, shape (m,)."""
-        return _known(self._beside.agreement, "agreement")()
 
     @functools.cached_property
     def root(self) -> Root:
@@ -323,7 +306,6 @@ class Vectors:
             weights=side.weights and side.weights.subset(picked),
             dimension=self.dimension,
             array_norms=side.array_norms and (lambda: self.array_norms[picked] * scales[:, None]),
-            agreement=side.agreement and (lambda: self.agreement[picked]),
         )
 
     def _mixed(self, coefficients: Matrix) -> Beside:
@@ -342,20 +324,10 @@ class Vectors:
 
 def scaled_vectors(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] | None:
     """Return (column indices, values) if each row of ``coefficients`` just scales one vector by a factor >= 0; else None."""
-    if isinstance(coefficients, Selection):
-        return coefficients.kept, np.ones(len(coefficients))
     if bool((np.count_nonzero(coefficients, axis=1) > 1).any()) or bool((coefficients < 0).any()):
         return None
     picked = np.asarray(coefficients.argmax(axis=1))
     return picked, coefficients[np.arange(picked.size), picked]
-
-
-def agreement_of(cosines: Matrix | Vectors, trim: int) -> Matrix:
-    """Return each vector's mean cosine with the majority, defined as the m - trim vectors most aligned with all others."""
-    vectors = cosines if isinstance(cosines, Vectors) else Vectors(np.ones(len(cosines)), lambda: cosines)
-    majority = np.ones(len(vectors))
-    majority[np.argsort(vectors.cross_cosines(), kind="stable")[:trim]] = 0
-    return np.asarray(vectors.cross_cosines(majority) / np.maximum(1, majority.sum() - majority))
 
 
 def signs_of(rows: Matrix) -> Matrix:
@@ -424,14 +396,14 @@ def specimen(m: int) -> Vectors:
     root = Root(1.0, np.full(m, m**-0.5))
     signs = np.tile([0.0, 1 - 1 / m, 1 / m], (m, 1))
     beside = Beside(lambda: signs, gram, lambda: root, lambda mixing: -mixing.sum(axis=1))
-    return Vectors(np.ones(m), gram, replace(beside, array_norms=lambda: np.ones((m, 1)), agreement=lambda: np.zeros(m)))
+    return Vectors(np.ones(m), gram, replace(beside, array_norms=lambda: np.ones((m, 1))))
 
 
 # -- coefficients that only drop vectors ---------------------------------------------------------------------------------------
 
 
 class Selection(NDArrayOperatorsMixin):
-    """The rows ``kept`` of the m x m identity.
+    """The rows ``kept`` of the m x m identity, which stands for the coefficients of a round without filters.
 
     Its memory is linear in the number of vectors. Column sums come from the indices, and any other use builds the matrix.
     """

@@ -1,16 +1,16 @@
-"""Conversion of the attributes of an `Aggregator` from 0.6.0 to 0.10.0 into version 1 of its state dict.
+"""Conversion of an `Aggregator` of an earlier release into today's state dict.
 
-The stages' states become the records that a checkpoint of their release has, and are then converted like those.
+Releases 0.6.0 to 0.10.0 pickled its attributes, which first become version 1 of the state dict. Their stages' states become the
+records that a checkpoint of their release has, and are then converted like those.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
+from flwr.app import Array, ArrayRecord, RecordDict
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError
@@ -18,7 +18,7 @@ from flwr_robustcomp.migrations.stages import SUCCESSORS, upgrade_stage_records
 from flwr_robustcomp.migrations.unpickler import Placeholder
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["upgraded_pickle_state"]
+__all__ = ["upgraded_pickle_state", "upgraded_state_dict"]
 
 _ATTRIBUTES = frozenset(
     {"weights", "_strategy", "_facts", "_chain", "_states", "_shapes", "_rounds", "_warning", "_ids", "_model"}
@@ -49,6 +49,35 @@ _STAGES = {
     "StrictCoordinateClipping": "strict-coordinate-clipping",
 }
 """The stages' names, by the names of their classes."""
+
+
+_REMOVED_FILTERS = ("opposition", "profile", "groups")
+
+_THEIR_SUCCESSORS = (
+    "norm-limit array-limit leniency size-fading lookalikes response reputation trigger-screen coordinate-limit overreach"
+).split()
+"""The default stages of an `Aggregator` when those filters were removed."""
+
+
+def upgraded_state_dict(state: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return version 2 of a state dict of version 1. The default stages take the place of filters that no longer exist."""
+    filters = [filter_ for filter_ in state["filters"] if not _is_removed(filter_)]
+    stages = state["stages"]
+    if len(filters) < len(state["filters"]):
+        LOG.warning("The Aggregator goes on with the default stages, which have replaced %s", ", ".join(_REMOVED_FILTERS))
+        defaults = {name: {"name": name, "parameters": {"trim": state["trim"]}} for name in _THEIR_SUCCESSORS}
+        stored = {stage["name"] if isinstance(stage, Mapping) else stage.name: stage for stage in stages}
+        stages = list((defaults | stored).values())
+    return {**state, "version": 2, "filters": filters, "stages": stages}
+
+
+def _is_removed(filter_: Any) -> bool:
+    """Whether a stored filter no longer exists, or is "over-time" around such a filter."""
+    if isinstance(filter_, Mapping):
+        return filter_["name"] in _REMOVED_FILTERS or _is_removed(filter_["parameters"].get("filter"))
+    if isinstance(filter_, Placeholder):
+        return type(filter_).__name__.lower() in _REMOVED_FILTERS
+    return getattr(filter_, "name", None) == "over-time" and _is_removed(filter_.filter)
 
 
 def upgraded_pickle_state(state: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -152,9 +181,7 @@ def _records(states: Mapping[str, Any], stages: Sequence[Any]) -> RecordDict:
         kind = name if stage is None else _inherited_state(stage)
         if kind is None:
             records.update(users_stages[name].save(state))
-        elif state and name == "filters":
-            records["robustcomp.agreement"] = ConfigRecord({"json": json.dumps(state.state["__dict__"])})
-        elif state and name not in SUCCESSORS:
+        elif state and name not in (*SUCCESSORS, "filters"):
             record = _record_name(name) if stage is None else stage.record
             arrays = _ARRAYS.get(kind, dict)(state)
             if arrays:

@@ -11,9 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters import Beside, Directions, Filter, Groups, NormClipping, Spectral, Vectors, chain
+from flwr_robustcomp.filters import Directions, Filter, NormClipping, Spectral, Vectors, chain
 from flwr_robustcomp.filters.base import fitted, norm_bound_of, own_budgets
-from flwr_robustcomp.filters.weights import Weights
 
 Rows = npt.NDArray[np.float64]
 RECIPE = (NormClipping, Directions, Spectral)
@@ -94,22 +93,3 @@ def test_zero_vectors_stay_zero() -> None:
 def test_bad_thresholds_are_refused(options: dict[str, float]) -> None:
     with pytest.raises(ConfigurationError, match="must be above 1 and finite"):
         Directions(1, **options)
-
-
-@pytest.mark.parametrize("seed", range(5))
-@pytest.mark.parametrize(("m", "trim"), [(5, 1), (10, 2), (20, 4)])
-def test_groups_spares_the_far_end_of_a_line_only_if_an_honest_node_must_be_there(m, trim, seed):
-    x = np.random.default_rng(seed).standard_normal((m, 11))
-    x[:, 0] = np.where(np.arange(m) < trim, -100, 100)
-    assert _kept([Groups(trim)], x) == list(range(trim, m))
-    x[trim, 0] = -100
-    assert _kept([Groups(trim)], x) == list(range(m))
-
-
-@pytest.mark.parametrize("seed", range(5))
-@pytest.mark.parametrize(("share", "spared"), [(0.05, False), (0.2, True)])
-def test_groups_does_not_spare_an_end_that_is_light_enough_to_be_byzantine(share, spared, seed):
-    x = np.random.default_rng(seed).standard_normal((5, 11))
-    x[:, 0] = [-100, -100, 100, 100, 100]
-    weights = Weights(np.array([share, share, *3 * [(1 - 2 * share) / 3]]), np.zeros(5, np.bool_), budget=0.2)
-    assert (len(Groups(1).combine(Vectors.of_gram(x @ x.T, Beside(weights=weights)), 1)) == 5) == spared

@@ -20,7 +20,7 @@ from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import check_trim, trim_of
-from flwr_robustcomp.migrations.aggregator import upgraded_pickle_state
+from flwr_robustcomp.migrations.aggregator import upgraded_pickle_state, upgraded_state_dict
 from flwr_robustcomp.strategies.aggregator.form import Form
 from flwr_robustcomp.strategies.aggregator.parts import describe, rebuild
 from flwr_robustcomp.strategies.aggregator.screening import (
@@ -66,7 +66,7 @@ Arrays = Vector | Sequence[Vector] | Mapping[str, Vector]
 
 _DENSE = Packing.of(Identity(), None, None)
 
-_VERSION = 1
+_VERSION = 2
 """The version of the state dict. `migrations` converts earlier ones."""
 
 _WHOLE_MODELS = (
@@ -272,7 +272,10 @@ class Aggregator:
     def _restore(self, state: Mapping[str, Any]) -> None:
         require(isinstance(state, Mapping), "state", type(state).__name__, "the result of Aggregator.state_dict")
         version = state.get("version")
-        require(version == _VERSION, "the state dict's version", version, f"{_VERSION}; a higher one needs a later release")
+        allowed = f"at most {_VERSION}; a higher one needs a later release"
+        require(version in (1, _VERSION), "the state dict's version", version, allowed)
+        if version == 1 and state.keys() >= {"filters", "stages", "trim", "unchanged_stages"}:
+            state = upgraded_state_dict(state)
         missing = sorted(Aggregator().state_dict().keys() - state.keys())
         require(not missing, "the keys that the state dict lacks", missing, "none")
 

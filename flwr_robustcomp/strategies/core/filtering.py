@@ -13,13 +13,11 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.compressors.packing import Packing
-from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.filters import Filter, Matrix, Vectors
-from flwr_robustcomp.filters.base import Walk, trim_of, walk
+from flwr_robustcomp.filters import Matrix, Vectors
+from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.length import overlong
 from flwr_robustcomp.filters.rules import Rule
-from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.filters.weights import Weights
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.policy import Policy
@@ -39,7 +37,6 @@ __all__ = [
     "federation_sizes",
     "largest_kept_norm",
     "overlong_norms",
-    "run_filters",
     "verdicts",
 ]
 
@@ -229,37 +226,6 @@ class WeightedUpdates:
     def rescaled(self, vectors: Vectors) -> Vectors:
         """Return the vectors as if every node had the median data size, so that filters do not penalise large nodes."""
         return vectors if self.weights is None else vectors.scaled(1 / self.scales)
-
-
-def run_filters(filters: Sequence[Filter], vectors: Vectors, budget: Budget, asked: int) -> tuple[Walk, str | None]:
-    """Apply the filters in order; return their result, and a description of any that ran with a reduced trim, or None.
-
-    A filter's trim is the count or fraction of attackers that it expects. With too few updates, malformed replies are deducted
-    from it first. If that is not enough:
-
-    - A fraction is lowered, provided that some filter keeps a non-zero trim. If nodes are late, one must keep its full trim.
-    - A count is lowered only if enough updates came but an earlier filter left too few, which an attacker could provoke.
-
-    Otherwise `ConfigurationError` is raised. With fractions, a round may instead continue undefended if ``asked``, the number
-    of sampled nodes that did not abstain, is at most three.
-    """
-    full, charged = ([replaced(stage, trim=budget.left(stage.trim, scarce=s)) for stage in filters] for s in (False, True))
-    wanted = full if full == charged or _are_enough(len(vectors), full) else charged
-    result = walk(wanted, vectors, [True] * len(filters), lean=True)
-    if not result.needs:
-        return result, None
-    enough, pairs = _are_enough(len(vectors), wanted), list(zip(result.filters, wanted, strict=True))
-    if not enough and (counts := [need for i, need in result.needs.items() if isinstance(filters[i].trim, int)]):
-        raise ConfigurationError(counts[0])
-    defended = any(used.trim and (enough or not budget.missing or used == stage) for used, stage in pairs)
-    if not defended and asked > FEWEST_DEFENDED:
-        raise ConfigurationError(next(iter(result.needs.values())))
-    return result, ", ".join(f"{used.name} for {used.trim} of {stage.trim}" for used, stage in pairs if used != stage)
-
-
-def _are_enough(m: int, filters: Sequence[Filter]) -> bool:
-    """Whether m well-behaved updates are enough for every filter to tolerate its configured number of attackers."""
-    return not walk(filters, specimen(m), [True] * len(filters), lean=True).needs
 
 
 def distances(vectors: Vectors, survived: Matrix) -> Matrix | None:

@@ -45,7 +45,7 @@ class Memory:
     are evicted, but never a current participant. The history of a new or forgotten node is its current update.
 
     Histories are off by default. Honest non-IID nodes repeat themselves just as colluders do, colluders can change direction in
-    each round, and every update must be decompressed for its sketch of 4,096 numbers. `Opposition` does not need them.
+    each round, and every update must be decompressed for its sketch of 4,096 numbers.
 
     ``"over-time:directions"`` applies a filter to the histories, and can expose a slow drift. ``"fools-gold"`` downweights
     Sybils with similar histories, and therefore also honest IID nodes. Neither bounds the current update.

@@ -30,7 +30,7 @@ from flwr_robustcomp.strategies.core.filtering import (
 from flwr_robustcomp.strategies.core.memory import Memory
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round, SkippedRound, in_content_order, in_node_order
 from flwr_robustcomp.strategies.defence.changes import StageChanges, with_changes
-from flwr_robustcomp.strategies.defence.checks import root_filters
+from flwr_robustcomp.strategies.defence.checks import check_round_size
 from flwr_robustcomp.strategies.defence.context import Root, RunContext
 from flwr_robustcomp.strategies.defence.default import (
     DEFENCE,
@@ -46,8 +46,9 @@ from flwr_robustcomp.strategies.defence.default import (
 )
 from flwr_robustcomp.strategies.defence.deviation import DeviationTracker, RoundDeviation
 from flwr_robustcomp.strategies.defence.exclusions import Exclusions
-from flwr_robustcomp.strategies.defence.filter_chain import FilterChain, Histories, HonestMajority, Sketch, agreement_class
+from flwr_robustcomp.strategies.defence.filter_chain import Filters, root_filters
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
+from flwr_robustcomp.strategies.defence.majority import HonestMajority
 from flwr_robustcomp.strategies.defence.outcome import (
     combine,
     compute_step,
@@ -230,12 +231,14 @@ class Defence:
         return in_running_order(self.stages, self.sketch)
 
     @property
-    def running_filters(self) -> tuple[Filter, ...]:
-        """The configured filters; or `HonestMajority` if there are none, and the stages count on a majority."""
-        compares_nodes = any(stage.reads_directions for stage in self.stages)
-        if compares_nodes and not self.filters and not self.root_stage:
-            return (HonestMajority(self.trim),)
-        return self.filters
+    def _counts_on_majority(self) -> bool:
+        return any(stage.reads_directions for stage in self.stages) and not self.filters and not self.root_stage
+
+    def check_nodes(self, nodes: int) -> None:
+        """Raise `ConfigurationError` if the stages, the filters or the rule cannot work with this number of nodes."""
+        check_round_size(self.filters, self.rule, self.trim, nodes)
+        if self._counts_on_majority:
+            HonestMajority(self.trim).check_nodes(nodes)
 
     @property
     def _is_made_for_sizes(self) -> bool:
@@ -277,6 +280,7 @@ class Defence:
                 for stage in later_stages:
                     survivors, states[stage.name] = guarded(stage)(survivors, _state_of(stage, states))
                     tracker.add(stage.name, survivors)
+                    require(len(survivors.round_) > 0, f"updates left by {stage.name}", 0, "at least 1")
                 self._check_enough_left(survivors)
             except ConfigurationError as error:
                 raise skipped_round(str(error), survivors, norms) from error
@@ -303,8 +307,7 @@ class Defence:
         return limit.with_first(node for node in named if not self.roster[node].trusted)
 
     def _check_enough_left(self, survivors: Survivors) -> None:
-        any_left = len(survivors.round_) > 0 and len(survivors.combinations) > 0
-        require(any_left, "updates left by the stages", 0, "at least 1")
+        require(len(survivors.combinations) > 0, "updates left by the stages", 0, "at least 1")
         check_rule_fits_nodes(self.rule, survivors.budget.left(self.trim), len(survivors.round_))
 
     def _context(self, plan: RoundPlan, attackers: int = 0) -> RunContext:
@@ -328,14 +331,16 @@ class Defence:
         root = None if self.root_stage else self.root  # for the filters
         ordered = self.ordered_stages
         prepared = [stage.for_chain(ordered, context) for stage in ordered]
-        agreement = agreement_class(self.filters, self.packing.compressors)
+        optional: list[Stage] = []
+        if self.filters or self.sketch:
+            optional.append(Filters(attackers, self.filters, self.sketch, self.memory))
+        if self._counts_on_majority:
+            optional.append(HonestMajority(self.trim))
         return [
             Sizes(attackers, self.weighting, self.roster, connected, explains_lengths=root is None),
             *(stage for stage in prepared if stage.runs_first),
             self._screen(attackers, states),
-            Sketch(attackers, self.sketch, self.seed),
-            Histories(attackers, self.memory),
-            FilterChain(attackers, self.running_filters, root, agreement),
+            *optional,
             *(stage for stage in prepared if not stage.runs_first),
         ]
 

@@ -12,7 +12,11 @@ from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, check_rule_fits_nodes
 
-__all__ = ["check_filters", "check_round_size", "checked_seed", "root_filters"]
+__all__ = [
+    "check_filters",
+    "check_round_size",
+    "checked_seed",
+]
 
 _MOST_NODES = 30_000
 """The maximum number of nodes in a round. Their Gram matrix, if a filter needs it, takes 7 GB."""
@@ -29,14 +33,9 @@ def checked_seed(seed: int | None) -> int:
     return seed
 
 
-def root_filters(filters: Sequence[Filter]) -> list[str]:
-    """Return the names of the filters that use the root's update or its loss."""
-    return [filter_.name for filter_ in filters if {"root", "losses"} & set(filter_.looks_at)]
-
-
 def check_filters(filters: Sequence[Filter], inputs: Collection[str]) -> None:
     """Refuse filters that need more than the strategy's extra ``inputs``, or that drop half of the updates together."""
-    available = {*inputs, "array_norms", "agreement"}
+    available = {*inputs, "array_norms"}
     for filter_ in filters:
         missing = [name for name in filter_.looks_at if name not in available]
         require(not missing, "filters", filter_.name, f"one that works without {' and '.join(missing)}, which is not set up")
@@ -55,7 +54,9 @@ def check_round_size(filters: Sequence[Filter], rule: Rule, trim: int | float, n
         for i, configured in enumerate(filters):
             if not checked[i].trim:  # a fraction that was fitted down to zero defends nothing
                 checked[i] = configured
-    rows = walk(checked, specimen(nodes), [False] * len(checked), lean=True).rows
+    vectors_left = nodes
+    if filters:
+        vectors_left = len(walk(checked, specimen(nodes), [False] * len(checked)).rows)
     check_rule_fits_nodes(rule, trim_of(trim, nodes), nodes)
-    rule_is_idle = rule.by_coordinate and len(rows) == 1 < nodes
+    rule_is_idle = rule.by_coordinate and vectors_left == 1 < nodes
     require(not rule_is_idle, "rule", rule.name, "mean behind filters that leave a single vector")

@@ -166,12 +166,16 @@ def with_root_stage(stages: Sequence[Stage], trim: int | float) -> tuple[Stage, 
     return (STAGES[WITNESS](trim), *stages)
 
 
+_REMOVED = ("opposition", "profile", "groups")
+_REPLACED = "left out: the default stages have replaced that filter"
+
 _MEMBERS = ChainMap[str, Any](FILTERS, STAGES)
 
 
 def _build_member(member: _Member, trim: int | float) -> Filter | Stage:
     if isinstance(member, Mapping):
         require(isinstance(member.get("name"), str), "filters", member, "tables with a name")
+        require(member["name"] not in _REMOVED, "filters", member["name"], _REPLACED)
         return _build_member(build("filters", _MEMBERS, Component(**member), base=(Filter, Stage)), trim)
     if isinstance(member, Filter | Stage):
         require(isinstance(getattr(member, "name", None), str), "filters", member, "a class with the attribute name")
@@ -179,6 +183,7 @@ def _build_member(member: _Member, trim: int | float) -> Filter | Stage:
             return member
         return replaced(member, trim=trim)
     require(isinstance(member, str), "filters", member, "instances of Filter or Stage, or their names")
+    require(member not in _REMOVED, "filters", member, _REPLACED)
     require(member.count(":") <= MAX_NESTING, "filters", printable(member, 40), f"nested at most {MAX_NESTING} deep")
     over_time, colon, name = member.partition(":")
     if colon and over_time == "over-time":

@@ -21,7 +21,7 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.defence.filter_chain import FilterChain
+from flwr_robustcomp.strategies.defence.filter_chain import Filters
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.monitoring.deviation import Deviation, DeviationTally
 
@@ -294,7 +294,7 @@ class DeviationTracker:
                 coefficients = self._coefficients(survivors, arrays)
                 if (coefficients != last_coefficients).any():
                     name = stage
-                    if stage == FilterChain.name and last is not None:
+                    if stage == Filters.name and last is not None:
                         name = _busiest_filter(last, survivors)
                     changes[name] = changes.get(name, 0) + coefficients - last_coefficients
                 last_coefficients = coefficients
@@ -338,7 +338,7 @@ def _busiest_filter(before: Survivors, after: Survivors) -> str:
     """Return the name of the filter that has dropped or clipped the most updates."""
     names = [cause.stage for node, cause in after.causes.items() if node not in before.causes]
     if not names:
-        return FilterChain.name
+        return Filters.name
     return f"the filter {statistics.mode(names)}"
 
 

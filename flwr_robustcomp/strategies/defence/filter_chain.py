@@ -1,50 +1,33 @@
-"""The defence stages that work on inner products: `Sketch` and `FilterChain`."""
+"""`Filters`, the optional stage that runs published filters on the updates' inner products."""
 
 from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, ClassVar, cast
+from itertools import compress
+from typing import ClassVar
 
 import numpy as np
 import numpy.typing as npt
 from flwr.app import RecordDict
 
-from flwr_robustcomp.compressors import Compressor, Identity, Payload
-from flwr_robustcomp.compressors.arraywise import Arraywise
-from flwr_robustcomp.compressors.implicit_gram import ImplicitGram
+from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.ops.columns import energies_of_runs, runs_of, scale_of
-from flwr_robustcomp.errors import require
+from flwr_robustcomp.construction import replaced
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Beside, Filter, Matrix, Vectors
-from flwr_robustcomp.filters.vectors import Implicit, selection
+from flwr_robustcomp.filters.base import Walk, walk
+from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.strategies.core.filtering import LONGEST, run_filters
+from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST, Budget
 from flwr_robustcomp.strategies.core.memory import Memory, memory_in
-from flwr_robustcomp.strategies.core.round import Outcome, Round, Runs
-from flwr_robustcomp.strategies.defence.context import Root
-from flwr_robustcomp.strategies.defence.notes import Directions
+from flwr_robustcomp.strategies.core.round import Runs
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Cause, Filtered, Survivors
-from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 
-if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.defence.agreement import Agreement
-
-__all__ = [
-    "FilterChain",
-    "Histories",
-    "HonestMajority",
-    "NormEstimates",
-    "Sketch",
-    "SketchedRuns",
-    "agreement_class",
-    "choose_runs",
-    "estimate_norms",
-    "misleading",
-    "reported_vectors",
-]
+__all__ = ["Filters", "NormEstimates", "choose_runs", "estimate_norms", "misleading", "root_filters"]
 
 _DEVIATIONS = 5.0
 """The tolerance, in standard errors, of a squared norm estimated from sampled coordinates. False alarms: 1 in 1.5 million."""
@@ -111,65 +94,67 @@ def misleading(norms: Matrix, estimates: NormEstimates) -> npt.NDArray[np.bool_]
     return np.asarray((squares > _HIDDEN * (estimates.squares + room)) | (estimates.squares - room > _HIDDEN * squares))
 
 
-_FEW = 128
-"""Up to so many replies of `Arraywise`, a Gram matrix costs less than a round's products with it."""
-
-_FEW_DECODED = 512
-"""The same for other compressors."""
-
-
 @dataclass(frozen=True)
-class SketchedRuns:
-    """The note of the coordinates from which the filters estimate inner products; None for all."""
+class Filters(Stage):
+    """Run the ``filters`` on the updates' norms and inner products. A defence has this stage only if one of its fields is set.
 
-    runs: Sequence[Runs | None] | None = None
-
-
-@dataclass(frozen=True)
-class Sketch(Stage):
-    """Sample about ``size`` coordinates to estimate inner products, and drop updates whose norm the sample misrepresents.
-
-    The round uses all coordinates instead if the median update, or an update that may not be dropped, is misrepresented.
+    With a ``sketch``, inner products are estimated from about so many coordinates, and an update whose norm that sample
+    misrepresents is dropped. The round uses all coordinates instead if that is the median update, or one that may not be
+    dropped. With a ``memory``, the state is the nodes' histories.
     """
 
-    size: int | None = None
-    seed: int = 0
+    filters: Sequence[Filter] = ()
+    sketch: int | None = None
+    memory: Memory | None = None  # empty
 
-    name: ClassVar[str] = "sketch"
-
-    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Sample coordinates for estimating inner products, and drop updates whose norm the sample badly misestimates."""
-        round_ = survivors.round_
-        weights = survivors.updates.weights
-        compressors = [s.compressor for s in round_.spans]
-        sizes = [s.stop - s.start for s in round_.spans]
-        runs = choose_runs(sizes, self.size, self.seed, round_.number)
-        if runs is None or all(compressor.flat for compressor in compressors) or not round_.updates:
-            return survivors.with_note(SketchedRuns(runs)), state
-        payloads = [update.payloads for update in round_.updates]
-        hidden = misleading(np.array(round_.norms()), estimate_norms(compressors, payloads, runs))
-        if hidden is None or (hidden.any() and not self.trim):
-            return survivors, state
-        if weights is not None and weights.trusted[hidden].any():
-            return survivors, state
-        misled = [node for node, out in zip(round_.nodes, hidden, strict=True) if out]
-        return survivors.with_note(SketchedRuns(runs)).without(misled, self.name), state
-
-
-@dataclass(frozen=True)
-class Histories(Stage):
-    """The stage that adds the updates to the nodes' histories, and leaves the `Memory` as a note for the filters."""
-
-    empty: Memory | None = None  # None if no filter reads histories
-
-    name: ClassVar[str] = "node histories"
+    name: ClassVar[str] = "filters"
 
     def __call__(self, survivors: Survivors, state: Memory | None) -> tuple[Survivors, Memory | None]:
-        """Sketch each update, and add it to its node's moving average."""
-        if state is None or not len(survivors.round_):
-            return survivors, state
-        memory = state.after_round(survivors.round_, survivors.context.seed)
-        return survivors.with_note(memory), memory
+        """Run the filters, and record the resulting weights and which filter dropped or clipped each update."""
+        survivors, runs = self._sketched(survivors)
+        round_ = survivors.round_
+        require(len(round_) > 0, "updates left by the sketch", 0, "at least 1")
+        if state is not None:
+            state = state.after_round(round_, survivors.context.seed)
+        beside = Beside(
+            signs=round_.signs,
+            history=None if state is None else functools.partial(state.gram, round_.nodes),
+            weights=survivors.updates.weights,
+            dimension=round_.layout.dim,
+            array_norms=round_.array_norms,
+        )
+        reference = None
+        root = survivors.context.root
+        if root is not None and root_filters(self.filters):
+            reference = root.asked(round_, self.filters, LONGEST)
+            beside = reference.beside(beside)
+        norms = np.array(round_.norms())  # as sent, like the inner products
+        vectors = survivors.updates.rescaled(Vectors(norms, functools.partial(round_.gram, runs), beside))
+        if not self.filters:
+            return replace(survivors, filtered=Filtered(vectors, is_sketched=runs is not None)), state
+
+        result, weakened = _run_filters(self.filters, vectors, survivors.budget, survivors.asked)
+        survivors = replace(survivors, filtered=Filtered(vectors, result.rows, weakened, reference, runs is not None))
+        reduced = survivors.shares < 1 - 1e-9  # a filter may restore an update that it hid from later filters
+        causes = {round_.nodes[row]: Cause(name) for row, name in result.reduced_by.items() if reduced[row]}
+        return replace(survivors, causes={**survivors.causes, **causes}), state
+
+    def _sketched(self, survivors: Survivors) -> tuple[Survivors, Sequence[Runs] | None]:
+        """Draw the sample of coordinates, or None for all; drop the updates whose norm it badly misestimates."""
+        round_ = survivors.round_
+        compressors = [span.compressor for span in round_.spans]
+        sizes = [span.stop - span.start for span in round_.spans]
+        runs = choose_runs(sizes, self.sketch, survivors.context.seed, round_.number)
+        if runs is None or all(compressor.flat for compressor in compressors):
+            return survivors, runs
+        payloads = [update.payloads for update in round_.updates]
+        hidden = misleading(np.array(round_.norms()), estimate_norms(compressors, payloads, runs))
+        if hidden is None:
+            return survivors, None
+        misled = [*compress(round_.nodes, hidden)]
+        if (misled and not survivors.context.trim) or survivors.trusted_nodes.intersection(misled):
+            return survivors, None
+        return survivors.without(misled, "sketch"), runs
 
     def save(self, state: Memory | None) -> RecordDict:
         """Return the record of the histories, if there are any."""
@@ -177,170 +162,40 @@ class Histories(Stage):
 
     def load(self, records: RecordDict) -> Memory | None:
         """Return the histories in the records; they start empty if there are none."""
-        return memory_in(records, self.empty)
+        return memory_in(records, self.memory)
 
 
-@dataclass(frozen=True)
-class HonestMajority(Filter):
-    """Keep every update, but need 2t + 1. It gives a chain of stages alone the filters' rules for too few replies."""
-
-    name: ClassVar[str] = "honest-majority"
-
-    def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Return the identity matrix."""
-        return np.eye(len(vectors))
-
-    def _lean_combine(self, vectors: Vectors, trim: int) -> Matrix:
-        return selection(np.arange(len(vectors)), len(vectors))
+def root_filters(filters: Sequence[Filter]) -> list[str]:
+    """Return the names of the filters that use the root's update or its loss."""
+    return [filter_.name for filter_ in filters if {"root", "losses"} & set(filter_.looks_at)]
 
 
-@dataclass(frozen=True)
-class FilterChain(Stage):
-    """The stage that runs the configured filters on the updates' norms and inner products.
+def _run_filters(filters: Sequence[Filter], vectors: Vectors, budget: Budget, asked: int) -> tuple[Walk, str | None]:
+    """Apply the filters in order; return their result, and a description of any that ran with a reduced trim, or None.
 
-    If a filter needs each node's average cosine with the majority, the state tracks it; ``history`` is that state's class.
+    A filter's trim is the count or fraction of attackers that it expects. With too few updates, malformed replies are deducted
+    from it first. If that is not enough:
+
+    - A fraction is lowered, provided that some filter keeps a non-zero trim. If nodes are late, one must keep its full trim.
+    - A count is lowered only if enough updates came but an earlier filter left too few, which an attacker could provoke.
+
+    Otherwise `ConfigurationError` is raised. With fractions, a round may instead continue undefended if ``asked``, the number
+    of sampled nodes that did not abstain, is at most three.
     """
-
-    filters: Sequence[Filter] = ()
-    root: Root | None = None
-    history: type[Agreement] | None = None
-
-    name: ClassVar[str] = "filters"
-
-    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Run the filters, and record the resulting weights and which filter dropped or clipped each update."""
-        round_ = survivors.round_
-        updates = survivors.updates
-        runs = (survivors.note(SketchedRuns) or SketchedRuns()).runs
-        require(len(round_) > 0, "updates left by the length screen", 0, "at least 1")
-        root = None
-        if self.root is not None:
-            root = self.root.asked(round_, self.filters, LONGEST)
-        norms = np.array(round_.norms())  # as sent, like the inner products
-        implicit = None
-        if runs is None:
-            implicit = _implicit(round_, norms, survivors.context.seed)
-        plain = Vectors(norms, lambda: round_.gram(runs), implicit=implicit)
-        trims = [stage.trim for stage in self.filters if stage.trim and "agreement" in stage.looks_at]
-        if trims:
-            state = state.after(round_.number, round_.nodes, plain, survivors.attackers(trims[0]), round_.layout.dim)
-        memory = survivors.note(Memory)
-        beside = Beside(
-            signs=round_.signs,
-            history=None if memory is None else functools.partial(memory.gram, round_.nodes),
-            weights=updates.weights,
-            dimension=round_.layout.dim,
-            array_norms=round_.array_norms,
-            agreement=lambda: state.of(round_.nodes),
-        )
-        if root is not None:
-            beside = root.beside(beside)
-        vectors = updates.rescaled(Vectors(norms, lambda: plain.gram, beside, implicit))
-        if plain.has_gram:  # already computed for the agreement; the report's spread and distances reuse it
-            _ = vectors.gram
-        result, weakened = run_filters(self.filters, vectors, survivors.budget, survivors.asked)
-        causes = _causes(round_, vectors, result.reduced_by)
-        survivors = replace(survivors, filtered=Filtered(vectors, result.rows, weakened, root))
-        shares = survivors.by_node(survivors.shares)  # a filter may restore an update that it hid from later filters
-        causes = {node: cause for node, cause in causes.items() if shares[node] < 1 - 1e-9}
-        return replace(survivors, causes={**survivors.causes, **causes}), state
-
-    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
-        """Give the findings the nodes' agreement, if a filter has tracked it."""
-        if any(filter_.trim and "agreement" in filter_.looks_at for filter_ in self.filters):
-            evidence.agreement = survivors.by_node(cast("Vectors", survivors.filtered.vectors).agreement)
-        return outcome
-
-    def save(self, state: Any) -> RecordDict:
-        """Serialise the nodes' average cosines with the majority for a checkpoint, if a filter uses them."""
-        if self.history is None:
-            return RecordDict()
-        return cast("Agreement", state).save()
-
-    def load(self, records: RecordDict) -> Agreement | None:
-        """Load the nodes' average cosines with the majority from a checkpoint; they start empty if it has none."""
-        if self.history is None:
-            return None
-        return self.history.load(records)
+    full, charged = ([replaced(stage, trim=budget.left(stage.trim, scarce=s)) for stage in filters] for s in (False, True))
+    wanted = full if full == charged or _are_enough(len(vectors), full) else charged
+    result = walk(wanted, vectors, [True] * len(filters))
+    if not result.needs:
+        return result, None
+    enough, pairs = _are_enough(len(vectors), wanted), list(zip(result.filters, wanted, strict=True))
+    if not enough and (counts := [need for i, need in result.needs.items() if isinstance(filters[i].trim, int)]):
+        raise ConfigurationError(counts[0])
+    defended = any(used.trim and (enough or not budget.missing or used == stage) for used, stage in pairs)
+    if not defended and asked > FEWEST_DEFENDED:
+        raise ConfigurationError(next(iter(result.needs.values())))
+    return result, ", ".join(f"{used.name} for {used.trim} of {stage.trim}" for used, stage in pairs if used != stage)
 
 
-def agreement_class(filters: Sequence[Filter], compressors: Sequence[Compressor]) -> type[Agreement] | None:
-    """Return the class that tracks the nodes' agreement, if a filter looks at that."""
-    if not any("agreement" in filter_.looks_at for filter_ in filters):
-        return None
-    from flwr_robustcomp.strategies.defence import agreement  # noqa: PLC0415 - not for the default
-
-    if all(isinstance(compressor, Arraywise | Identity) for compressor in compressors):
-        return agreement.Agreement
-    return agreement.Probation
-
-
-def _causes(round_: Round, vectors: Vectors, reduced_by: Mapping[int, str]) -> dict[int, Cause]:
-    """Return the causes by node id, from the filters' names by row. The filter "profile" also names an array."""
-    nodes = round_.nodes
-    causes = {nodes[i]: Cause(name) for i, name in reduced_by.items()}
-    profiled = [i for i, name in reduced_by.items() if name == "profile"]
-    if profiled:
-        from flwr_robustcomp.filters.profile import excess  # noqa: PLC0415 - the default lacks that filter
-
-        worst = np.argmax(excess(vectors.array_norms, len(profiled)), axis=1)
-        causes |= {nodes[i]: Cause("profile", round_.layout.compressed[worst[i]].name) for i in profiled}
-    return causes
-
-
-def reported_vectors(survivors: Survivors, filters: Sequence[Filter]) -> Vectors:
-    """Return the updates with the inner products that the report's spread and distances need, if a stage has compared them.
-
-    Without filters, nothing else needs these products, so estimates will do.
-    """
-    vectors = cast("Vectors", survivors.filtered.vectors)
-    if survivors.directions is None or vectors.has_gram:
-        return vectors
-    is_sketched = (survivors.note(SketchedRuns) or SketchedRuns()).runs is not None
-    if not (filters or is_sketched or _has_reported_norms(survivors.round_)):
-        vectors = survivors.updates.rescaled(_estimated(survivors, survivors.directions))
-    if not vectors.has_products:
-        _ = vectors.gram
-    return vectors
-
-
-def _estimated(survivors: Survivors, directions: Directions) -> Vectors:
-    """Return the updates with inner products from a sample of a large model's coordinates, and of a large round's updates."""
-    round_ = survivors.round_
-    norms = np.array(round_.norms())
-    seed = survivors.context.seed
-    rng = generator(seed, "sample of coordinates", round_=round_.number)
-    gram = ImplicitGram([(span.compressor, payloads) for span, payloads in round_.by_span()], norms, rng)
-    if not _is_large(round_):
-        return Vectors(norms, lambda: gram.block(range(len(round_))))
-
-    def cross_by_witnesses(weights: Matrix) -> Matrix:
-        return norms * directions.cosines.weighted_sums(weights * norms)
-
-    cross = cross_by_witnesses if len(directions.nodes) == len(round_) else gram.cross
-    return Vectors(
-        norms, lambda: gram.block(range(len(round_))), implicit=Implicit(cross, gram.block, _pair_keys(round_, seed))
-    )
-
-
-def _is_large(round_: Round) -> bool:
-    """Whether the round has so many updates that their Gram matrix is worth avoiding."""
-    is_arraywise = all(isinstance(span.compressor, Arraywise) for span in round_.spans)
-    return len(round_) > (_FEW if is_arraywise else _FEW_DECODED)
-
-
-def _implicit(round_: Round, norms: Matrix, seed: int) -> Implicit | None:
-    """Return the means to do without the Gram matrix, if the round is large and ``norms`` are those of its payloads."""
-    if not _is_large(round_) or _has_reported_norms(round_):
-        return None
-    gram = ImplicitGram([(span.compressor, payloads) for span, payloads in round_.by_span()], norms)
-    return Implicit(gram.cross, gram.block, _pair_keys(round_, seed))
-
-
-def _has_reported_norms(round_: Round) -> bool:
-    return any(update.reported_norm is not None for update in round_.updates)
-
-
-def _pair_keys(round_: Round, seed: int) -> Matrix:
-    """Draw the secret numbers that choose the updates whose pairs stand for those of a large round."""
-    return generator(seed, "sample of pairs", round_=round_.number).random(len(round_))
+def _are_enough(m: int, filters: Sequence[Filter]) -> bool:
+    """Whether m well-behaved updates are enough for every filter to tolerate its configured number of attackers."""
+    return not walk(filters, specimen(m), [True] * len(filters)).needs

@@ -10,16 +10,19 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
+from flwr_robustcomp.compressors.arraywise import Arraywise
+from flwr_robustcomp.compressors.implicit_gram import ImplicitGram
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.filters import Filter, Matrix
 from flwr_robustcomp.filters.rules import Mean, Rule
 from flwr_robustcomp.filters.rules.base import surviving_shares
 from flwr_robustcomp.filters.similarity import spread_seen
+from flwr_robustcomp.filters.vectors import Implicit, Vectors
+from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.filtering import distances, largest_kept_norm, verdicts
 from flwr_robustcomp.strategies.core.next_model import StepVector, SumByArray, as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.defence.filter_chain import reported_vectors
-from flwr_robustcomp.strategies.defence.notes import ExcusedDrops, LoneArrays
+from flwr_robustcomp.strategies.defence.notes import Directions, ExcusedDrops, LoneArrays
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms, ruled_sum
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
@@ -28,6 +31,13 @@ from flwr_robustcomp.strategies.report import Verdict
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 
 __all__ = ["Aggregate", "Step", "combine", "compute_step", "outcome_of", "skipped_round", "with_buffers_and_reports"]
+
+
+_FEW = 128
+"""Up to so many replies of `Arraywise`, a Gram matrix costs less than a round's products with it."""
+
+_FEW_DECODED = 512
+"""The same for other compressors."""
 
 
 class Aggregate(NamedTuple):
@@ -97,7 +107,7 @@ def _is_plain(survivors: Survivors, optimiser: ServerStep) -> bool:
 
 def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filters: Sequence[Filter]) -> Outcome:
     """Return a step with its account, and the root's buffers if a filter trusts it. ``norms`` include the dropped updates."""
-    vectors = reported_vectors(survivors, filters)
+    vectors = _reported_vectors(survivors)
     reference = survivors.filtered.reference
     causes = _causes(survivors)
     filter_shares = _filter_shares(survivors, step)
@@ -130,6 +140,55 @@ def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filter
         has_momentum=survivors.momentum_by_array is not None,
         aggregate_norm=step.aggregate_norm,
     )
+
+
+def _reported_vectors(survivors: Survivors) -> Vectors:
+    """Return the updates with the inner products for the report's spread and distances, if a stage has compared them.
+
+    Nothing else needs these products, so estimates will do.
+    """
+    round_ = survivors.round_
+    vectors = survivors.filtered.vectors
+    if vectors is None:
+        vectors = survivors.updates.rescaled(Vectors(np.array(round_.norms()), round_.gram))
+    if survivors.directions is None or vectors.has_gram:
+        return vectors
+    has_reported_norms = any(update.reported_norm is not None for update in round_.updates)
+    if not (survivors.filtered.is_sketched or has_reported_norms):
+        vectors = survivors.updates.rescaled(_estimated(survivors, survivors.directions))
+    if not vectors.has_products:
+        _ = vectors.gram
+    return vectors
+
+
+def _estimated(survivors: Survivors, directions: Directions) -> Vectors:
+    """Return the updates with inner products from a sample of a large model's coordinates, and of a large round's updates."""
+    round_ = survivors.round_
+    norms = np.array(round_.norms())
+    seed = survivors.context.seed
+    rng = generator(seed, "sample of coordinates", round_=round_.number)
+    gram = ImplicitGram([(span.compressor, payloads) for span, payloads in round_.by_span()], norms, rng)
+    if not _is_large(round_):
+        return Vectors(norms, lambda: gram.block(range(len(round_))))
+
+    def cross_by_witnesses(weights: Matrix) -> Matrix:
+        return norms * directions.cosines.weighted_sums(weights * norms)
+
+    cross = cross_by_witnesses if len(directions.nodes) == len(round_) else gram.cross
+    return Vectors(
+        norms, lambda: gram.block(range(len(round_))), implicit=Implicit(cross, gram.block, _pair_keys(round_, seed))
+    )
+
+
+def _is_large(round_: Round) -> bool:
+    """Whether the round has so many updates that their Gram matrix is worth avoiding."""
+    is_arraywise = all(isinstance(span.compressor, Arraywise) for span in round_.spans)
+    return len(round_) > (_FEW if is_arraywise else _FEW_DECODED)
+
+
+def _pair_keys(round_: Round, seed: int) -> Matrix:
+    """Draw the secret numbers that choose the updates whose pairs stand for those of a large round."""
+    return generator(seed, "sample of pairs", round_=round_.number).random(len(round_))
 
 
 def _causes(survivors: Survivors) -> dict[int, Cause]:

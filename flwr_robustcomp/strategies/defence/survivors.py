@@ -17,7 +17,7 @@ from flwr_robustcomp.compressors.by_array import Clipping, Shapes
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.rules.base import surviving_shares
-from flwr_robustcomp.filters.vectors import Selection, selection
+from flwr_robustcomp.filters.vectors import selection
 from flwr_robustcomp.filters.weights import capped
 from flwr_robustcomp.strategies.core.filtering import Budget, WeightedUpdates
 from flwr_robustcomp.strategies.core.next_model import SumByArray, as_dense
@@ -71,12 +71,13 @@ class Clipped:
 
 @dataclass(frozen=True)
 class Filtered:
-    """The result of the filters on m updates. It is empty until they have run."""
+    """The result of the filters on m updates. It is empty in a defence without them."""
 
     vectors: Vectors | None = None  # the updates as the filters saw them
     rows: Matrix | None = None  # (k, m): the combinations of the updates that the filters left
     weakened: str | None = None  # the trims that had to be reduced, in words
     reference: Reference | None = None  # the server's own update, if a filter uses one
+    is_sketched: bool = False  # whether the inner products are estimates from a sample of coordinates
 
     def subset(self, kept: npt.NDArray[np.intp]) -> Filtered:
         """Return the result for some of the updates, by index."""
@@ -387,6 +388,4 @@ class Survivors:
 
 def _columns(rows: Matrix, kept: npt.NDArray[np.intp]) -> Matrix:
     """Return these columns of the filters' coefficients, without the rows that become zero."""
-    if isinstance(rows, Selection):
-        return selection(np.flatnonzero(np.isin(kept, rows.kept)), kept.size)
     return np.asarray(rows[:, kept][rows[:, kept].any(axis=1)])

@@ -12,7 +12,7 @@ from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Filter
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.defence.checks import root_filters
+from flwr_robustcomp.strategies.defence.filter_chain import root_filters
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.root.reference import RootReference

@@ -69,13 +69,29 @@ def test_every_part_is_stored_by_name(cls):
     assert rebuild(described) == cls(1)
 
 
-@pytest.mark.parametrize("options", [{"momentum": True, "strict": True}, {"filters": "opposition+array-clipping"}])
+@pytest.mark.parametrize("options", [{"momentum": True, "strict": True}, {"filters": "spectral+array-clipping"}])
 def test_torch_loads_it_without_running_code(options):
     aggregate = _trained(**options)
     torch.save(aggregate.state_dict(), file := io.BytesIO())
     resumed = Aggregator()
     resumed.load_state_dict(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
     assert torch.equal(resumed(updates(4)), aggregate(updates(4)))
+
+
+@pytest.mark.parametrize("removed", ["opposition", "profile", "groups"])
+def test_the_default_stages_take_the_place_of_a_removed_filter(removed, caplog):
+    state = _trained(filters="norm-clipping+array-clipping").state_dict() | {"version": 1, "unchanged_stages": None}
+    gone = {"name": removed, "parameters": {"trim": 0.2}}
+    state["filters"] += [gone, {"name": "over-time", "parameters": {"trim": 0.2, "filter": gone}}]
+    aggregate = Aggregator()
+    aggregate.load_state_dict(state)
+    loaded = aggregate.state_dict()
+    assert [filter_["name"] for filter_ in loaded["filters"]] == ["norm-clipping"]
+    assert loaded["stages"] == Aggregator().state_dict()["stages"] + state["stages"]
+    assert loaded["rounds"] == state["rounds"] and removed in caplog.text
+    assert aggregate(updates(4)).any()
+    with pytest.raises(ConfigurationError, match="default stages"):
+        Aggregator(filters=f"norm-clipping+{removed}")
 
 
 def test_a_pickle_names_only_the_public_class():
@@ -106,7 +122,7 @@ def test_other_settings_are_named(caplog):
     [
         lambda state: None,
         lambda state: {"weight": torch.ones(1)},
-        lambda state: state | {"version": 2},
+        lambda state: state | {"version": 3},
         lambda state: {key: value for key, value in state.items() if key != "ids"},
         lambda state: state | {"stages": [{"name": "unknown", "parameters": {}}]},
     ],

@@ -53,7 +53,7 @@ def _play(strategy: RobustCompressed, xs: list[Tensor], compressor: Compressor) 
 
 
 def _memory(strategy: RobustCompressed) -> remembering.Memory:
-    return strategy._server.stage_states.latest["node histories"]
+    return strategy._server.stage_states.latest["filters"]
 
 
 @pytest.mark.parametrize("granularity", ["model", "array"])

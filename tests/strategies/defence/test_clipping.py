@@ -80,15 +80,17 @@ def test_the_report_and_the_log_name_the_stage_the_node_and_the_array(name, stag
     assert f"[1000] {verdict}" in caplog.text and repr(name) in str(verdict)
 
 
-@pytest.mark.parametrize(("filters", "stage"), [(None, "overreach"), ("profile", "profile")])
-def test_an_update_with_its_length_in_another_array_is_dropped(filters, stage):
+def test_an_update_with_its_length_in_another_array_is_dropped():
     rng = np.random.default_rng(0)
     rows = [honest(rng) for _ in range(5)]
     rows[0][PLACES["conv"]] /= 2
     rows[0][PLACES["head"]] *= 300
     rows[1][PLACES["conv"]] = 0  # freezing a layer is no excess
-    report = play(rows, filters=filters)[0].reports[-1]
-    assert list(report.trimmed) == [1000] and (report.filtered[1000].filter, report.filtered[1000].array) == (stage, "head")
+    report = play(rows)[0].reports[-1]
+    assert list(report.trimmed) == [1000] and (report.filtered[1000].filter, report.filtered[1000].array) == (
+        "overreach",
+        "head",
+    )
 
 
 @pytest.mark.parametrize(("form", "weights"), [*((form, 1) for form in FORMS), ("arraywise", 40)])

@@ -10,7 +10,7 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM
 from flwr_robustcomp import ConfigurationError, configured_strategy
 from flwr_robustcomp.stages import Reputation
 from flwr_robustcomp.strategies import Stage, default_defence
-from flwr_robustcomp.strategies.defence import filter_chain
+from flwr_robustcomp.strategies.defence import outcome
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.strategies.server_step import Momentum
 from tests.support.defended_runs import D, Run, iid, survivors_of
@@ -313,13 +313,12 @@ def test_momentum_moves_neither_frozen_weights_nor_what_a_later_stage_keeps():
     assert not run.play(non_iid(4)).any()
 
 
-@pytest.mark.parametrize("filters", [None, "opposition"])
-def test_the_same_replies_give_another_sample_under_another_seed(filters, monkeypatch):
-    monkeypatch.setattr(filter_chain, "_FEW_DECODED", 0)
-    runs = [Run(filters=filters, seed=seed) for seed in (0, 0, 1)]
+def test_the_same_replies_give_another_sample_under_another_seed(monkeypatch):
+    monkeypatch.setattr(outcome, "_FEW_DECODED", 0)
+    runs = [Run(seed=seed) for seed in (0, 0, 1)]
     steps = [run.play(non_iid(0, m=60)) for run in runs]
     assert runs[0].report.spread == runs[1].report.spread != runs[2].report.spread
-    assert filters or not np.array_equal(steps[0], steps[2])
+    assert not np.array_equal(steps[0], steps[2])
 
 
 @pytest.mark.parametrize("stage", ["norm-limit", "array-limit", "comparison", "reputation", "catch-up"])

@@ -12,7 +12,7 @@ from flwr_robustcomp.compressors.implicit_gram import ImplicitGram
 from flwr_robustcomp.filters import vectors
 from flwr_robustcomp.filters.vectors import Selection
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.defence import filter_chain
+from flwr_robustcomp.strategies.defence import outcome
 from tests.support.rounds import answer, ask
 
 MODEL = {"w": torch.zeros(130, 128), "b": torch.zeros(130)}
@@ -51,8 +51,8 @@ def played(compressor, rooted, m, **options):
 @pytest.mark.parametrize("compressor", [Arraywise(), Drive(), L1Sign(), TopK(ratio=0.3)], ids=lambda q: q.name)
 def test_the_decisions_are_those_of_the_gram_matrix(compressor, rooted, monkeypatch):
     exact, told = played(compressor, rooted, 30)
-    monkeypatch.setattr(filter_chain, "_FEW", 0)
-    monkeypatch.setattr(filter_chain, "_FEW_DECODED", 0)
+    monkeypatch.setattr(outcome, "_FEW", 0)
+    monkeypatch.setattr(outcome, "_FEW_DECODED", 0)
     monkeypatch.setattr(Round, "gram", None)
     model, report = played(compressor, rooted, 30)
     assert report.trimmed == told.trimmed and told.trimmed
@@ -82,7 +82,7 @@ def test_the_reported_distances_of_a_large_round_take_no_pass_over_its_updates(s
         return sorted(verdict.distance for verdict in strategy.reports[-1].filtered.values() if verdict.distance)
 
     exact = distances()
-    monkeypatch.setattr(filter_chain, "_FEW", 0)
+    monkeypatch.setattr(outcome, "_FEW", 0)
     monkeypatch.setattr(ImplicitGram, "cross", None)
     assert len(exact) >= 6
     assert distances() == pytest.approx(exact, rel=0.02)
@@ -90,7 +90,7 @@ def test_the_reported_distances_of_a_large_round_take_no_pass_over_its_updates(s
 
 def test_a_filter_that_needs_the_gram_matrix_gets_it(monkeypatch):
     exact, _ = played(Arraywise(), False, 20, filters="multi-krum")
-    monkeypatch.setattr(filter_chain, "_FEW", 0)
+    monkeypatch.setattr(outcome, "_FEW", 0)
     assert torch.equal(played(Arraywise(), False, 20, filters="multi-krum")[0], exact)
 
 
@@ -121,7 +121,7 @@ def test_a_sample_of_coordinates_changes_only_the_last_digits_of_the_report(few,
     rows = updates(12, 0, 70 * 4096 + 2048)
     rows[:, :8192] *= 20  # two blocks have most of the energy
     rows[3, -2048:] *= 1e-25
-    monkeypatch.setattr(filter_chain, "_FEW", few)
+    monkeypatch.setattr(outcome, "_FEW", few)
 
     def play():
         strategy = server(Arraywise(), False, model, seed=0)

@@ -141,7 +141,7 @@ def test_attackers_beyond_the_trim_who_claim_to_be_large_stay_behind_the_screen(
         ({"trim": 0}, [900, 10, 20, 20, 30], [900, 10, 20, 20, 30]),
         ({"roster": {1000: {"trusted": True}}}, [900, 10, 20, 20, 30], [900, 10, 20, 20, 30]),
         ({"weighting": "equal"}, [90, 10, 20, 20, 30], [1] * 5),
-        ({"filters": "opposition"}, [90, 10, 20, 20, 30], [1] * 5),
+        ({"filters": "spectral"}, [90, 10, 20, 20, 30], [1] * 5),
     ],
 )
 def test_the_weights_of_the_mean(options, claims, expected):
