@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from logging import INFO, WARNING
@@ -26,6 +27,7 @@ __all__ = [
     "RoundReport",
     "RunId",
     "Verdict",
+    "busiest_stage",
     "drops_in_words",
     "labels_of",
     "late_in_words",
@@ -464,3 +466,31 @@ class RoundReport:
             LOG.warning("\t> ALARM in round %d: %s", self.round_, self.alarm)
         if self.skipped is not None:
             LOG.warning("\t> round %d leaves the model as it is: %s", self.round_, self.skipped)
+
+
+def busiest_stage(reports: Iterable[RoundReport]) -> str | None:
+    """Return the stage that has dropped or cut the most data in some rounds; None if the reports name none.
+
+    An update counts by its node's share of the reported examples, as under FedAvg. The cap on those is the stage "sizes".
+
+    Examples
+    --------
+    >>> filtered = {1: Verdict("reputation", 0.0), 2: Verdict("norm-limit", 0.4)}
+    >>> busiest_stage([RoundReport(1, norms={1: 1.0, 2: 9.0}, examples={1: 10, 2: 90}, filtered=filtered)])
+    'norm-limit'
+    """
+    losses: dict[str, float] = defaultdict(float)
+    for report in reports:
+        if report.skipped:
+            continue
+        examples = {node: report.examples.get(node, 1) for node in report.norms}
+        total = sum(examples.values())
+        for node, count in examples.items():
+            data_share = count / total
+            verdict = report.filtered.get(node)
+            weight = report.weights.get(node, data_share)
+            if verdict is not None:
+                losses[verdict.filter] += data_share * (1 - verdict.share)
+            elif weight < data_share / 2:
+                losses["sizes"] += data_share - weight
+    return max(losses, key=losses.__getitem__, default=None)

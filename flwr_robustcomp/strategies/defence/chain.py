@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import math
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -44,7 +43,6 @@ from flwr_robustcomp.strategies.defence.default import (
     parse_chain,
     with_root_stage,
 )
-from flwr_robustcomp.strategies.defence.deviation import DeviationTracker, RoundDeviation
 from flwr_robustcomp.strategies.defence.exclusions import Exclusions
 from flwr_robustcomp.strategies.defence.filter_chain import Filters, root_filters
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
@@ -59,7 +57,6 @@ from flwr_robustcomp.strategies.defence.outcome import (
 from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage, StepCorrection, guarded
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.monitoring.deviation import DeviationTally
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep
@@ -70,9 +67,6 @@ _EQUAL_WEIGHTS = (
     "The nodes report different sizes, but count equally, because no stage in filters clips norms. "
     'Set weighting to "vouched" or "equal", or remove stages with the option stages'
 )
-
-_BARE_KEY = re.compile(r"[A-Za-z0-9-]+")
-"""A name that a run config takes as it is."""
 
 _UNDEFENDED = (
     f"there is no defence, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. "
@@ -95,7 +89,6 @@ class DefenceResult:
     states: States
     evidence: Evidence  # for the findings
     notices: Sequence[Notice] = ()
-    deviation: RoundDeviation | None = None
     correct: Correction | None = None  # None if no stage changes the model after the step
 
 
@@ -208,22 +201,9 @@ class Defence:
         return [trim for trim in (self.trim, *(filter_.trim for filter_ in self.filters)) if trim]
 
     @property
-    def removable(self) -> list[str]:
-        """The names of the stages that ``false`` in the option ``stages`` would remove, with no other change."""
-        changes = self.stage_changes or {}
-        changed = {str(key).replace("_", "-") for key, change in changes.items() if change is not True}
-        names = [stage.name for stage in self.unchanged_stages or self.stages if not stage.uses_root]
-        return [name for name in names if name not in changed and _BARE_KEY.fullmatch(name)]
-
-    @property
     def root_stage(self) -> str | None:
         """The name of the stage that weights the nodes by the root, if there is one."""
         return next((stage.name for stage in self.stages if stage.uses_root), None)
-
-    @property
-    def last_stage(self) -> str | None:
-        """The name of the stage that runs after all others, and may add momentum."""
-        return next((stage.name for stage in self.stages if stage.runs_last), None)
 
     @property
     def ordered_stages(self) -> list[Stage]:
@@ -252,12 +232,10 @@ class Defence:
         states: States,
         moments: Mapping[str, Tensor],
         evidence: Evidence,
-        tally: DeviationTally | None = None,
     ) -> DefenceResult:
         """Take a round's updates through the stages, and compute the step with the server optimiser and its ``moments``.
 
-        The result has new ``states``, and a copy of the ``evidence`` to which the stages have added. With a ``tally``,
-        which is only read, it also has the step's deviation from the plain mean.
+        The result has new ``states``, and a copy of the ``evidence`` to which the stages have added.
         """
         reordered = in_content_order(round_)
         budget = replace(round_.budget, rounds_down=self._is_made_for_sizes)
@@ -266,7 +244,6 @@ class Defence:
         exclusions = self._exclusions(round_, budget, plan, states)
         asked = max(len(round_), round_.asked)
         survivors = Survivors(reordered, updates, budget, asked, context=context, exclusions=exclusions)
-        tracker = DeviationTracker(survivors, None if self.sees_dense else tally, self.rule)
         states = dict(states)
         evidence = replace(evidence, symptoms=dict(evidence.symptoms))
 
@@ -274,12 +251,10 @@ class Defence:
             stages = self._all_stages(context, states, plan.connected)
             sizes, *later_stages = stages
             survivors, states[sizes.name] = sizes(survivors, _state_of(sizes, states))
-            tracker.add(sizes.name, survivors)
             norms = survivors.by_node(survivors.updates.lengths)  # for the report, which lists the dropped updates too
             try:
                 for stage in later_stages:
                     survivors, states[stage.name] = guarded(stage)(survivors, _state_of(stage, states))
-                    tracker.add(stage.name, survivors)
                     require(len(survivors.round_) > 0, f"updates left by {stage.name}", 0, "at least 1")
                 self._check_enough_left(survivors)
             except ConfigurationError as error:
@@ -287,7 +262,6 @@ class Defence:
 
             correct = _correction(stages, survivors)  # it reads the sum before the step scales it
             aggregate = combine(survivors, self.rule, self.trim, self.optimiser)
-            deviation = tracker.result(survivors, aggregate.vector)
             step = compute_step(survivors, aggregate, self.rule, self.optimiser, dict(moments))
             outcome = outcome_of(survivors, step, norms, self.filters)
             outcome = with_buffers_and_reports(outcome, stages, reordered, survivors, evidence)
@@ -297,7 +271,7 @@ class Defence:
 
         if self.trims and survivors.asked < FEWEST_DEFENDED and self.root is None:
             outcome = replace(outcome, weakened=_UNDEFENDED)
-        return DefenceResult(in_node_order(outcome, round_, reordered), states, evidence, notices, deviation, correct)
+        return DefenceResult(in_node_order(outcome, round_, reordered), states, evidence, notices, correct)
 
     def _exclusions(self, round_: Round, budget: Budget, plan: RoundPlan, states: States) -> Exclusions:
         """Return the nodes that the stages have named in earlier rounds, as far as the largest ``trim`` allows."""

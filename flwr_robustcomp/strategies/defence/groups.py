@@ -25,7 +25,6 @@ from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.core.terms import JoinedTerms, terms_of
 from flwr_robustcomp.strategies.defence.chain import Defence, DefenceResult, States
 from flwr_robustcomp.strategies.defence.stage import Notice
-from flwr_robustcomp.strategies.monitoring.deviation import DeviationTally
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.replies.validation import Group
 from flwr_robustcomp.strategies.report import listed, node_label
@@ -87,14 +86,13 @@ class GroupedDefence:
         states: States,
         moments: Mapping[str, Tensor],
         evidence: Evidence,
-        tally: DeviationTally | None = None,
     ) -> DefenceResult:
         """Do as `Defence.run`. The step is the mean of the groups' steps, and each term belongs to its own group's."""
         earlier: Sequence[_Past] = states.get(_NAME, ())
         states = {name: value for name, value in states.items() if name != _NAME}
         groups = self._groups_in(round_)
         if len(groups) < 2:
-            return self.defence.run(round_, plan, states, moments, evidence, tally)
+            return self.defence.run(round_, plan, states, moments, evidence)
 
         budget = replace(round_.budget, rounds_down=True)
         attackers = min(max(map(budget.expected, self.defence.trims), default=0), (len(round_) - 1) // 2)

@@ -16,7 +16,6 @@ from flwr_robustcomp.strategies.monitoring.advice import USE_DEFAULTS, Remedies
 from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
 from flwr_robustcomp.strategies.monitoring.drops import Drops, weigh_drops
 from flwr_robustcomp.strategies.monitoring.incident import Incident
-from flwr_robustcomp.strategies.monitoring.own_suspects import OwnSuspects
 from flwr_robustcomp.strategies.monitoring.steps import StepWatch, good_by_steps
 from flwr_robustcomp.strategies.monitoring.symptom_tracker import SymptomTracker, times
 from flwr_robustcomp.strategies.monitoring.symptoms import FAR_OUT, TRIGGER, Evidence
@@ -86,7 +85,6 @@ class NodeWatch(BaseModel):
         steps: Iterable[float] = (),
         way_back: WayBack | None = None,
         changes: ChangeWatch | None = None,
-        own_suspects: OwnSuspects | None = None,
     ) -> RoundReport:
         """Record a round; return its report with the findings, warnings and alarm.
 
@@ -97,7 +95,7 @@ class NodeWatch(BaseModel):
         evidence = evidence or Evidence()
         changes = changes or ChangeWatch()
         known_nodes = roster or Roster().resolved(report.partitions)
-        alarm = self._alarm(report, known_nodes, evidence, steps, changes, way_back, own_suspects)
+        alarm = self._alarm(report, known_nodes, evidence, steps, changes, way_back)
         # Trust, sizes and a root would each void a privacy guarantee.
         if plan.private:
             remedies = Remedies()
@@ -175,7 +173,6 @@ class NodeWatch(BaseModel):
         steps: Iterable[float],
         changes: ChangeWatch,
         way_back: WayBack | None,
-        own_suspects: OwnSuspects | None,
     ) -> str | None:
         """Return an alarm if the model's step or statistics jumped, or if a huge update got through."""
         symptoms = evidence.symptoms
@@ -190,26 +187,15 @@ class NodeWatch(BaseModel):
         if seen is None:
             return report.alarm
         incident = Incident.traced(report.round_, good_by_steps(report, steps), changes, far_out=passed)
-        return self.alarm(seen, incident, roster, way_back, own_suspects)
+        return self.alarm(seen, incident, roster, way_back)
 
-    def alarm(
-        self,
-        seen: str,
-        incident: Incident,
-        roster: Roster | None,
-        way_back: WayBack | None,
-        own_suspects: OwnSuspects | None = None,
-    ) -> str:
+    def alarm(self, seen: str, incident: Incident, roster: Roster | None, way_back: WayBack | None) -> str:
         """Add the suspects and the way back to what was ``seen``. They are an earlier incident's, if this one continues it."""
         earlier = self._incident(incident.latest_round)
         if earlier is not None and earlier.includes(incident):
             incident = earlier._replace(latest_round=incident.latest_round)
         self.collapse = incident
         alarm = f"{seen}. {incident.in_words(lambda nodes: _with_shares(nodes, {}, roster))}"
-        if own_suspects is not None and not incident.suspects and not incident.newcomers:
-            other_causes = own_suspects.in_words(incident.latest_round)
-            if other_causes is not None:
-                alarm = f"{alarm}. {other_causes}"
         command = way_back(incident.good_round, incident.suspects, True) if way_back else None
         if command is None:
             return alarm

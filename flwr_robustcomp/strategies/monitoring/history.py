@@ -137,7 +137,6 @@ class RunHistory:
         """Return whether a round trains, or raise if the run must end."""
         self.progress.begin_round(server_round)
         if server_round == 1:
-            self.monitor.forget_effects()
             self.hand_over.begin()
         if self.progress.stopped:
             return False
@@ -163,19 +162,15 @@ class RunHistory:
         self.byte_count.log_if_small()
         self.savings = None
         self.byte_count = ByteCount()
-        self.log_deviation()
         self.log_findings()
         return self.progress.conclude(result)
 
     def log_findings(self) -> None:
-        """Log the table of findings, as ``start`` does when it ends. Nothing is logged twice for one round."""
-        if not self.monitor.is_quiet and self._summarised != len(self.reports):
-            self._summarised = len(self.reports)
-            self.monitor.log_findings()
-
-    def log_deviation(self) -> None:
-        """Log how far the defence has moved the steps, as ``start`` does when it ends. No line is logged twice."""
-        self.monitor.log_deviation(self.reports)
+        """Log the closing line and the table of findings, as ``start`` does when it ends. No round is summed up twice."""
+        reports = self.reports[self._summarised :]
+        self._summarised = len(self.reports)
+        if reports:
+            self.monitor.log_findings(reports)
 
     def good_rounds(self, for_findings: int) -> list[int]:
         """Return the rounds that an alarm would name, and then up to ``for_findings`` that findings do."""
@@ -206,7 +201,6 @@ class RunHistory:
             self.progress.good.note_alarm(report.round_)
         if not report.skipped:
             self.hand_over.note_round(report.round_)
-        self.monitor.deviation.enter(report)
         if self.savings is not None and len(self.reports) == EARLY:
             self.savings.log(self.reports, self.byte_count)
         self._pass_on(report)
@@ -271,7 +265,6 @@ class RunHistory:
     def rewind(self, server_round: int) -> None:
         """Forget what a resume leaves of an earlier start of this object: later reports, and what would end the run."""
         self.reports[:] = [report for report in self.reports if report.round_ <= server_round]
-        self.monitor.forget_effects()
         self.patience.forget_failures()
         self.sampling.last_sample = None
         self._summarised = len(self.reports)

@@ -7,15 +7,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
-from flwr_robustcomp.strategies.monitoring.deviation import DeviationTally
 from flwr_robustcomp.strategies.monitoring.incident import Incident
-from flwr_robustcomp.strategies.monitoring.own_suspects import OwnSuspects
 from flwr_robustcomp.strategies.monitoring.steps import StepWatch, good_by_steps, growing
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
-from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.report import RoundReport, busiest_stage
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.wire.flower import LOG
 
@@ -23,6 +22,8 @@ if TYPE_CHECKING:
     from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch, WayBack
 
 __all__ = ["Monitor"]
+
+_CLOSING_LINE = "In rounds %d to %d, the defence took the most weight by %s (docs/reference/findings.md#the-closing-line)"
 
 
 class Monitor:
@@ -36,10 +37,6 @@ class Monitor:
         The norms of the model's last steps.
     changes : ChangeWatch
         The recent changes in the nodes' updates.
-    deviation : DeviationTally
-        The distance of the steps from the plain weighted mean, since the run began or resumed.
-    own_suspects : OwnSuspects
-        The plugin's momentum and rounding, for an alarm that names no node.
     way_back : callable or None
         Returns the command that goes back to a good round. `Checkpointed` sets it for the time of a run.
     """
@@ -52,8 +49,6 @@ class Monitor:
         self.evidence = Evidence()
         self.steps = StepWatch()
         self.changes = ChangeWatch()
-        self.deviation = DeviationTally()
-        self.own_suspects = OwnSuspects()
 
     def __getstate__(self) -> dict[str, object]:
         """Return the state for pickling, without what is tied to the run's Grid."""
@@ -71,16 +66,9 @@ class Monitor:
         """Whether no round has given the `node_watch` anything to follow."""
         return "node_watch" not in vars(self)
 
-    def forget_effects(self) -> None:
-        """Forget what the plugin has done to an earlier run."""
-        self.deviation = DeviationTally()
-        self.own_suspects.momentum = None
-
-    def enter_round(self, plan: RoundPlan, *, lossy: bool) -> None:
-        """Note the settings on which the advice in the round's report depends, and whether anything is rounded on its way."""
+    def enter_round(self, plan: RoundPlan) -> None:
+        """Note the settings on which the advice in the round's report depends."""
         self._plan = plan
-        self.own_suspects.removable = plan.removable_stages
-        self.own_suspects.lossy = lossy
 
     def judge(self, report: RoundReport, validated: ValidatedReplies) -> RoundReport:
         """Return the report with its findings, warnings and alarm, and begin the next round's evidence."""
@@ -102,14 +90,13 @@ class Monitor:
             steps=self.steps.norms,
             way_back=self.way_back,
             changes=self.changes,
-            own_suspects=self.own_suspects,
             plan=self._plan,
         )
 
     def with_alarm(self, report: RoundReport, seen: str, good_round: int) -> RoundReport:
         """Trace a collapse of the evaluation to the nodes that changed first; log the alarm, and add it to the report."""
         incident = Incident.traced(report.round_, min(good_round, good_by_steps(report, self.steps.norms)), self.changes)
-        alarm = self.node_watch.alarm(seen, incident, self._nodes.known, self.way_back, self.own_suspects)
+        alarm = self.node_watch.alarm(seen, incident, self._nodes.known, self.way_back)
         LOG.warning("\t> ALARM in round %d: %s", report.round_, alarm)
         return replace(report, alarm=alarm)
 
@@ -123,23 +110,17 @@ class Monitor:
             return rounds
         return rounds + self.node_watch.rounds_before_findings()[:for_findings]
 
-    def log_findings(self) -> None:
-        """Log the table of findings."""
-        for line in self.node_watch.summary(self._nodes.known):
-            LOG.info("%s", line)
-
-    def log_deviation(self, reports: Sequence[RoundReport]) -> None:
-        """Log how far the defence has moved the steps, unless that line is logged already."""
-        tally = self.deviation
-        if tally.logged == tally.rounds:
-            return
-        tally.logged = tally.rounds
-        has_broken_node = any(finding.level == "broken" for report in reports for finding in report.findings)
-        LOG.info("%s", tally.line(self.own_suspects, has_broken_node=has_broken_node))
+    def log_findings(self, reports: Sequence[RoundReport]) -> None:
+        """Log which stage has taken the most weight in the rounds of these ``reports``, and the table of findings."""
+        stage = busiest_stage(reports)
+        if stage is not None:
+            LOG.info(_CLOSING_LINE, reports[0].round_, reports[-1].round_, printable(stage, 64))
+        if not self.is_quiet:
+            for line in self.node_watch.summary(self._nodes.known):
+                LOG.info("%s", line)
 
     def blank(self) -> Monitor:
         """Return a monitor for the same run that has seen no round."""
         other = Monitor(self._nodes)
-        other.own_suspects = replace(self.own_suspects, momentum=None)
         other.way_back = self.way_back
         return other
