@@ -68,7 +68,12 @@ def upgraded_state_dict(state: Mapping[str, Any]) -> Mapping[str, Any]:
         defaults = {name: {"name": name, "parameters": {"trim": state["trim"]}} for name in _THEIR_SUCCESSORS}
         stored = {stage["name"] if isinstance(stage, Mapping) else stage.name: stage for stage in stages}
         stages = list((defaults | stored).values())
-    return {**state, "version": 2, "filters": filters, "stages": stages}
+    clips_norms = any(map(_clips_norms, [*stages, *(state["unchanged_stages"] or ())]))
+    return {**state, "version": 2, "filters": filters, "stages": stages, "clips_norms": clips_norms}
+
+
+def _clips_norms(stage: Any) -> bool:
+    return bool(stage["name"] == "norm-limit" if isinstance(stage, Mapping) else stage.limits_norms)
 
 
 def _is_removed(filter_: Any) -> bool:
@@ -180,16 +185,20 @@ def _records(states: Mapping[str, Any], stages: Sequence[Any]) -> RecordDict:
         stage = users_stages.get(name)
         kind = name if stage is None else _inherited_state(stage)
         if kind is None:
-            records.update(users_stages[name].save(state))
+            records[users_stages[name].record] = _record(users_stages[name].save(state))
         elif state and name not in (*SUCCESSORS, "filters"):
             record = _record_name(name) if stage is None else stage.record
             arrays = _ARRAYS.get(kind, dict)(state)
             if arrays:
-                records[record] = ArrayRecord({key: Array(np.asarray(value)) for key, value in arrays.items()})
+                records[record] = _record(arrays)
             if kind == "comparison" and state.values[1] is not None:
                 records[f"{record}.updates"] = _updates(state.values[1].state["updates"])
     upgrade_stage_records(records)
     return records
+
+
+def _record(arrays: Mapping[str, Any]) -> ArrayRecord:
+    return ArrayRecord({key: Array(np.asarray(value)) for key, value in arrays.items()})
 
 
 def _inherited_state(stage: Any) -> str | None:

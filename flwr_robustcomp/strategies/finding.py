@@ -6,18 +6,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-__all__ = ["OTHER_INPUTS", "ROOT", "TRIGGER", "Finding", "Level", "grouped", "ranked", "table"]
+from flwr_robustcomp.strategies.defence.log import ROOT
+
+__all__ = ["ROOT", "Finding", "Level", "grouped", "ranked", "table"]
 
 Level = Literal["broken", "unusual"]
-
-ROOT = -1
-"""What a finding about the server's root has in place of a node id."""
-
-OTHER_INPUTS = "other inputs"
-"""The symptom of a node that `InputScreen` has named."""
-
-TRIGGER = "trigger"
-"""The symptom of a node that `TriggerScreen` has named."""
 
 _MOST_ROWS = 20
 _MOST_NODES = 5

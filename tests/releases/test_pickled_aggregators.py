@@ -31,6 +31,7 @@ DROPPED = {
         "the same in every Aggregator"
     ),
     r"\._chain\.former_(stages|leniency)": "today's stages take the place of the former ones",
+    r"\._(chain|strategy)\._?unchanged_stages": "only whether one of them clips norms still counts",
     r"\._(chain|strategy)\._?stage_changes": "already applied to the stages",
     r"\._strategy\.(fraction_\w+|min_\w+|\w+_key|\w+_aggr_fn|_server|ledger|reports|_connected)": "it had no Flower run",
     r"\._strategy\.(radius|root|memory|step|roster)": "the same in every Aggregator",
@@ -183,7 +184,7 @@ def _assert_every_field_arrives_or_is_dropped(path):
     """A field has arrived if a change in it changes the new state dict, or makes the stages refuse it."""
     attributes = PlaceholderUnpickler(io.BytesIO(path.read_bytes())).load().state
     holder = attributes.get("_chain", attributes.get("_strategy")).state
-    holder["filters"] = tuple(load_old_pickle(path)._defence.filters)
+    holder["filters"] = tuple(load_old_pickle(path)._choice.filters)
     expected = _migrated(attributes)
     assert expected is not None
     for field, changed in _with_one_change(attributes):

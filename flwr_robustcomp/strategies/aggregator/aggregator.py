@@ -12,7 +12,6 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from flwr_robustcomp import wire
 from flwr_robustcomp._internal.blas import one_blas_thread
 from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.compressors.packing import Packing
@@ -42,19 +41,20 @@ from flwr_robustcomp.strategies.aggregator.whole_models import (
     within_both_bounds,
 )
 from flwr_robustcomp.strategies.core.next_model import as_dense, new_buffers
-from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.defence.chain import Correction, Defence, States
+from flwr_robustcomp.strategies.core.round import Conditions, Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.changes import StageChanges
 from flwr_robustcomp.strategies.defence.checks import check_filters, checked_seed
+from flwr_robustcomp.strategies.defence.choice import StageChoice
 from flwr_robustcomp.strategies.defence.default import Chain, default_defence
-from flwr_robustcomp.strategies.defence.stage import log_new
+from flwr_robustcomp.strategies.defence.log import log_new
+from flwr_robustcomp.strategies.defence.result import Correction, States
+from flwr_robustcomp.strategies.defence.stage import SteppedModel
 from flwr_robustcomp.strategies.defence.stages.catch_up import CatchUp
-from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
+from flwr_robustcomp.strategies.defence.update import Update
+from flwr_robustcomp.strategies.defence.verdicts import Reason, Rejection
+from flwr_robustcomp.strategies.defence_records import load_defence, save_defence
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.checks import Update
-from flwr_robustcomp.strategies.report import Reason, Rejection
 from flwr_robustcomp.strategies.root.trusted_root import checked_root
-from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.plain import from_plain, to_plain
 
@@ -145,9 +145,10 @@ class Aggregator:
         self.weights: dict[Hashable, float] = {}
         check_trim(plain(trim))
         self._logged: set[str] = set()  # the topics of the notices so far
-        self._defence = Defence(_DENSE, plain(trim), stage_changes=stages, seed=checked_seed(plain(seed))).build(filters)
-        checked_root(None, self._defence.filters, self._defence.root_stage)
-        check_filters(self._defence.filters, ["signs"])
+        self._choice = StageChoice.of(filters, stages, plain(trim))
+        self._defence = self._choice.defence(plain(trim), checked_seed(plain(seed)))
+        checked_root(None, self._choice.filters, self._choice.root_stage)
+        check_filters(self._choice.filters, ["signs"])
         self._states: States = {}
         self._shapes = None if shapes is None else checked_shapes(shapes)
         self._rounds = 0
@@ -223,19 +224,17 @@ class Aggregator:
         stores its state by `Stage.save`.
         """
         defence = self._defence
-        unchanged_stages = None
-        if defence.unchanged_stages is not None:
-            unchanged_stages = [describe(stage) for stage in defence.unchanged_stages]
+        choice = self._choice
         return {
             "version": _VERSION,
             "trim": defence.trim,
             "seed": defence.seed,
             "shapes": self._shapes,
-            "filters": [describe(filter_) for filter_ in defence.filters],
-            "stages": [describe(stage) for stage in defence.stages],
-            "unchanged_stages": unchanged_stages,
-            "weighting": defence.weighting,
-            "length_screen": defence.length_screen,
+            "filters": [describe(filter_) for filter_ in choice.filters],
+            "stages": [describe(stage) for stage in choice.stages],
+            "clips_norms": choice.clips_norms,
+            "weighting": choice.weighting,
+            "length_screen": choice.length_screen,
             "logged": sorted(self._logged),
             "rounds": self._rounds,
             "ids": dict(self._ids),
@@ -246,8 +245,8 @@ class Aggregator:
             "model": self._model,
             "last_result": self._last_result,
             "has_seen_models": self._has_seen_models,
-            "states": to_plain(defence.save(self._states)),
-            "model_states": to_plain(defence.save(self._model_states)),
+            "states": to_plain(save_defence(defence, self._states)),
+            "model_states": to_plain(save_defence(defence, self._model_states)),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -262,8 +261,8 @@ class Aggregator:
         self._restore(state)
         settings = {
             "trim": (before._defence.trim, self._defence.trim),
-            "filters": (before._defence.filters, self._defence.filters),
-            "stages": (before._defence.stages, self._defence.stages),
+            "filters": (before._choice.filters, self._choice.filters),
+            "stages": (before._choice.stages, self._choice.stages),
         }
         changed = [name for name, (given, stored) in settings.items() if repr(given) != repr(stored)]
         if changed:
@@ -279,26 +278,22 @@ class Aggregator:
         missing = sorted(Aggregator().state_dict().keys() - state.keys())
         require(not missing, "the keys that the state dict lacks", missing, "none")
 
-        unchanged_stages = None
-        if state["unchanged_stages"] is not None:
-            unchanged_stages = tuple(map(rebuild, state["unchanged_stages"]))
-        defence = Defence(
-            _DENSE,
-            state["trim"],
-            seed=state["seed"],
-            filters=tuple(map(rebuild, state["filters"])),
-            stages=tuple(map(rebuild, state["stages"])),
-            weighting=state["weighting"],
-            length_screen=state["length_screen"],
-            default_weighting=True,
-            auto_screen=True,
-            unchanged_stages=unchanged_stages,
+        choice = StageChoice(
+            tuple(map(rebuild, state["filters"])),
+            tuple(map(rebuild, state["stages"])),
+            state["weighting"],
+            state["length_screen"],
+            defaults=frozenset({"weighting", "length_screen"}),
+            is_strict=False,  # only a server asks
+            clips_norms=state["clips_norms"],
         )
-        states = defence.load(from_plain(state["states"]))
-        model_states = defence.load(from_plain(state["model_states"]))
+        defence = choice.defence(state["trim"], state["seed"])
+        states = load_defence(defence, from_plain(state["states"]))
+        model_states = load_defence(defence, from_plain(state["model_states"]))
         form = None if state["form"] is None else Form.from_dict(state["form"])
 
         self._logged = set(state["logged"])
+        self._choice = choice
         self._defence = defence
         self._states = states
         self._model_states = model_states
@@ -362,19 +357,19 @@ class Aggregator:
 
         # A flat vector holds no statistics, and differences do not show them.
         reader = UpdateReader(start, whole=whole, detects_statistics=whole and form.kind != "flat vector")
-        round_ = self._round(reader, inputs, [ids[node] for node in senders])
+        conditions = Conditions(connected=[*ids.values()], sampled=len(given) < len(ids))
+        round_ = self._round(reader, inputs, [ids[node] for node in senders], conditions)
         states = self._states if last_model is None else self._model_states
-        plan = RoundPlan(round_.number, sampled=len(given) < len(ids), connected=[*ids.values()])
-        outcome, states, correct = self._aggregate(round_, plan, states)
+        outcome, states, correct = self._aggregate(round_, states)
         step = as_dense(outcome.step)
         position = round_.layout.flatten(start) - step
         if last_model is not None and any(outcome.weights):
             accepted = [arrays for i, arrays in inputs.arrays.items() if ids[senders[i]] in round_.nodes]
-            position = self._bounded_as_update(position, accepted, round_, plan)
+            position = self._bounded_as_update(position, accepted, round_)
         arrays = round_.layout.join(position if whole else step, outcome.buffers or {})
         if model is not None and correct is not None:  # only a whole model shows what the steps have taught
-            corrected, states = correct(NextModel(wire.to_arrays(arrays), None), states)
-            arrays = wire.from_arrays(corrected.arrays)
+            corrected, states = correct(SteppedModel(arrays, None), states)
+            arrays = {**arrays, **corrected}
         result = form.write(arrays, like)
 
         weight_of = dict(zip(round_.nodes, outcome.weights, strict=True))
@@ -397,19 +392,19 @@ class Aggregator:
             self._last_result = {name: array.clone() for name, array in arrays.items()}  # a buffer may be a node's own
         return result
 
-    def _aggregate(self, round_: Round, plan: RoundPlan, states: States) -> tuple[Outcome, States, Correction | None]:
+    def _aggregate(self, round_: Round, states: States) -> tuple[Outcome, States, Correction | None]:
         """Run the stages, and aggregate the buffers. Where a server would skip the round, the step is zero."""
         trim = self._defence.trim
         if not round_.updates:
             why = "no vector is finite" if round_.asked else "all nodes abstain"
             return _zero_step(round_, trim, why), states, None
         with one_blas_thread():
-            result = self._defence.run(round_, plan, states, {}, Evidence())
+            result = self._defence.run(round_, states)
         if isinstance(result.outcome, ConfigurationError):
             raise result.outcome
         if isinstance(result.outcome, SkippedRound):
             return _zero_step(round_, trim, str(result.outcome)), result.states, None
-        log_new(result.notices, self._logged)
+        log_new(result.measurements.notices, self._logged)
         return _with_buffers(result.outcome, round_, defended=bool(trim)), result.states, result.correct
 
     def _last_model(self, inputs: Inputs) -> tuple[bool, Mapping[str, Tensor] | None]:
@@ -425,12 +420,10 @@ class Aggregator:
             return True, self._last_result
         return has_seen_models, None
 
-    def _bounded_as_update(
-        self, result: Tensor, accepted: Sequence[Mapping[str, Tensor]], round_: Round, plan: RoundPlan
-    ) -> Tensor:
+    def _bounded_as_update(self, result: Tensor, accepted: Sequence[Mapping[str, Tensor]], round_: Round) -> Tensor:
         """Limit the length of a ``result`` of shape (d,), because the inputs that look like models may be updates."""
         attackers = min(trim_of(self._defence.trim, round_.asked), (len(accepted) - 1) // 2)
-        bound = self._defence.norm_bound(plan, round_.asked)
+        bound = self._defence.norm_bound(round_.asked, round_.conditions)
         flatten = round_.layout.flatten
         return within_both_bounds(result, flatten(round_.model), map(flatten, accepted), attackers, bound)
 
@@ -460,7 +453,7 @@ class Aggregator:
         start = buffers | {slot.name: weights[slot.start : slot.stop].reshape(slot.shape) for slot in layout.compressed}
         return {name: start[name] for name in layout.order}
 
-    def _round(self, reader: UpdateReader, inputs: Inputs, ids: Sequence[int]) -> Round:
+    def _round(self, reader: UpdateReader, inputs: Inputs, ids: Sequence[int], conditions: Conditions) -> Round:
         """Return the round that a server would make of the inputs. ``ids`` has their node ids, in order."""
         replies = [reader(ids[i], arrays, inputs.sizes[i]) for i, arrays in inputs.arrays.items()]
         replies += [Rejection(ids[i], Reason.ARRAYS, why) for i, why in inputs.malformed.items()]
@@ -475,6 +468,7 @@ class Aggregator:
             Policy(),
             absent=inputs.abstentions,
             asked=len(replies),
+            conditions=conditions,
         )
 
 

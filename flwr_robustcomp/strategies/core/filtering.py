@@ -7,7 +7,7 @@ import math
 import statistics
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Literal, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -20,14 +20,14 @@ from flwr_robustcomp.filters.length import overlong
 from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.filters.weights import Weights
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.report import Rejection, Verdict
-from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.strategies.defence.log import LOG
+from flwr_robustcomp.strategies.defence.verdicts import Rejection, Verdict
 
 __all__ = [
     "FEWEST_DEFENDED",
     "LONGEST",
     "Budget",
+    "TrimPolicy",
     "WeightedUpdates",
     "Weighting",
     "check_rule_fits_nodes",
@@ -42,6 +42,18 @@ __all__ = [
 
 FEWEST_DEFENDED = 3
 """The smallest number of nodes in which honest nodes can outnumber one Byzantine node."""
+
+
+class TrimPolicy(Protocol):
+    """Says whether the senders of malformed replies lower a ``trim``. The server's `Policy` is one."""
+
+    def to_trim(self, trim: int | float, rejected: Sequence[Rejection], accepted: int, left_out: int = 0) -> int:
+        """Return how many of the ``accepted`` replies to drop as Byzantine."""
+
+    def left_to_trim(
+        self, trim: int | float, rejected: Sequence[Rejection], left_out: int = 0, *, short: bool = False
+    ) -> int | float:
+        """Return ``trim``, less the nodes that are known to be faulty."""
 
 
 @dataclass(frozen=True)
@@ -68,7 +80,7 @@ class Budget:
     missing: int
     absent: int
     rejected: Sequence[Rejection]
-    policy: Policy
+    policy: TrimPolicy
     spent: int = 0
     rounds_down: bool = False
     left_out: int = 0

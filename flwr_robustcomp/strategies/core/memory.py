@@ -8,23 +8,20 @@ from typing import Self
 
 import numpy as np
 import torch
-from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
-from flwr_robustcomp import wire
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors.packing.packing import decompress_spans
-from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.state import Tensors
 
-__all__ = ["MOST_NODES", "SEED_RECORD", "Memory", "checked_memory", "memory_in"]
-
-SEED_RECORD = "robustcomp.sketch"
-"""The checkpoint record with the seed of the defence, without which the sketches mean nothing."""
-
-_RECORD = "robustcomp.memory"
+__all__ = [
+    "MOST_NODES",
+    "SKETCH_SIZE",
+    "Memory",
+    "checked_memory",
+]
 
 MOST_NODES = 1024
 """The server keeps a moving average of updates for at most this many nodes: 32 MB of memory and of checkpoint."""
@@ -94,7 +91,7 @@ class Memory:
         """
         from flwr_robustcomp.compressors.ops.count_sketch import CountSketch  # noqa: PLC0415 - the default keeps no memory
 
-        sketch, dtype = CountSketch(round_.layout.dim, _SIZE, seed), round_.layout.working_dtype
+        sketch, dtype = CountSketch(round_.layout.dim, SKETCH_SIZE, seed), round_.layout.working_dtype
         decoded = (decompress_spans(update.payloads, round_.spans, dtype).numpy() for update in round_.updates)
         return self.after(dict(zip(round_.nodes, map(sketch, decoded), strict=True)))
 
@@ -104,13 +101,12 @@ class Memory:
         gram = rows @ rows.T
         return np.asarray((gram + gram.T) / 2)
 
-    def save(self) -> RecordDict:
-        """Return a record with one vector per node, shape (1 + k,): the total weight, then the decayed sum of its sketches."""
-        rows = {str(node): torch.from_numpy(np.append(weight, self.sums[node])) for node, weight in self.weights.items()}
-        return RecordDict({_RECORD: wire.to_arrays(rows)})
+    def rows(self) -> dict[str, Matrix]:
+        """Return one vector per node, shape (1 + k,): the total weight, then the decayed sum of its sketches."""
+        return {str(node): np.append(weight, self.sums[node]) for node, weight in self.weights.items()}
 
     def with_rows(self, state: Mapping[str, Tensor], size: int | None = None) -> Self:
-        """Return a memory with the vectors of `save`, or raise `ConfigurationError`. ``size`` is the sketches' length."""
+        """Return a memory with the vectors of `rows`, or raise `ConfigurationError`. ``size`` is the sketches' length."""
         nodes = [_node(name) for name in state]
         length = next((row.numel() for row in state.values()), 1) - 1 if size is None else size
         most = 1 / (1 - self.keep) * (1 + 1e-9)  # the sum of a geometric series, with room for its rounding
@@ -132,7 +128,7 @@ def _node(name: str) -> int:
     return int(name)
 
 
-_SIZE = 4096
+SKETCH_SIZE = 4096
 """The length of an update's count sketch. A cosine near zero then has a standard error of at most 1/64."""
 
 
@@ -148,21 +144,3 @@ def checked_memory(memory: float | None, filters: Sequence[Filter]) -> Memory | 
     looked = any("history" in stage.looks_at for stage in filters)
     require(looked, "memory", memory, f"left out where no filter looks at histories, as {' and '.join(looking)} do")
     return Memory(memory)
-
-
-def memory_in(records: RecordDict, configured: Memory | None, d: int | None = None) -> Memory | None:
-    """Return the nodes' histories in a checkpoint's records; without any, the empty memory that is ``configured``.
-
-    Raises `ConfigurationError` if they do not fit that memory or the model's dimension ``d``, or if their seed is missing.
-    """
-    if _RECORD not in records:
-        return configured
-    if configured is None:
-        raise ConfigurationError(f"memory must be set where a checkpoint has {_RECORD!r}, got None")
-    rows = Tensors(_RECORD).read(records)
-    if not isinstance(records.get(SEED_RECORD), ConfigRecord):
-        raise ConfigurationError(f"{SEED_RECORD!r} must be there where {_RECORD!r} is, got none")
-    try:
-        return configured.with_rows(rows, None if d is None else min(d, _SIZE))
-    except ConfigurationError as error:
-        raise ConfigurationError(f"{_RECORD!r} must be as a checkpoint keeps it: {printable(str(error))}") from error

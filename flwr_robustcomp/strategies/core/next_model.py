@@ -7,6 +7,7 @@ import statistics
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 import numpy as np
 import torch
@@ -21,8 +22,7 @@ from flwr_robustcomp.compressors.packing.exact import keeps_non_finite
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import Part, Span, parts_of
 from flwr_robustcomp.compressors.payload import working_name
-from flwr_robustcomp.strategies.core.draft import Draft
-from flwr_robustcomp.strategies.replies.checks import Update, common_to_most
+from flwr_robustcomp.strategies.defence.update import Update, common_to_most
 
 __all__ = [
     "PackedSum",
@@ -259,13 +259,20 @@ def _by_array(step: StepVector) -> SumByArray | None:
     return step if isinstance(step, SumByArray) else None
 
 
+class Rooms(Protocol):
+    """The memory of a model that is being computed."""
+
+    def room(self, name: str, like: Tensor) -> Tensor | None:
+        """Return a tensor in which to compute an array, or None to use any."""
+
+
 def stepped(
     model: Mapping[str, Tensor],
     layout: Layout,
     spans: Sequence[Span],
     step: StepVector,
     step_size: float,
-    draft: Draft | None = None,
+    draft: Rooms | None = None,
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield the name and value of each compressed array in ``model - step_size * step``.
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 import torch
+from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
@@ -18,7 +19,7 @@ from flwr_robustcomp.compressors.packing.exact import is_non_negative
 from flwr_robustcomp.strategies.core.draft import Draft
 from flwr_robustcomp.strategies.core.next_model import agreed_ties, finite_norm, is_finite_model, project
 from flwr_robustcomp.strategies.core.remainders import Remainders, label_of, needs_remainder
-from flwr_robustcomp.strategies.core.round import NextModel, Round
+from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
@@ -29,6 +30,15 @@ _ROUNDING = 1.01
 """The factor by which a projected model can exceed the radius in half precision."""
 
 _OUTSIDE = "radius = %g shrinks the whole model, whose norm is %.3g"
+
+
+@dataclass(frozen=True)
+class NextModel:
+    """The next global model, and its l2 distance from the previous one, not counting buffers such as BatchNorm statistics."""
+
+    arrays: ArrayRecord
+    step: float | None
+    remainders: dict[str, Tensor] = field(default_factory=dict)  # of rounding to half precision, as in `Remainders`
 
 
 @dataclass(frozen=True)

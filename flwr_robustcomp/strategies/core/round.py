@@ -9,11 +9,11 @@ import math
 import operator
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 import torch
-from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp.compressors.arraywise.folding import Folding
@@ -26,17 +26,15 @@ from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, VectorSpread
 from flwr_robustcomp.filters.rules import Rule
-from flwr_robustcomp.strategies.core.filtering import Budget
+from flwr_robustcomp.strategies.core.filtering import Budget, TrimPolicy
 from flwr_robustcomp.strategies.core.next_model import PackedSum, StepVector, SumByArray
 from flwr_robustcomp.strategies.core.packed_updates import folding_of
-from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.checks import Update
-from flwr_robustcomp.strategies.replies.validation import sort_norm
-from flwr_robustcomp.strategies.report import Rejection, Verdict
+from flwr_robustcomp.strategies.defence.update import Group, Update, sort_norm
+from flwr_robustcomp.strategies.defence.verdicts import Rejection, Verdict
 from flwr_robustcomp.strategies.server_step import LARGEST_STEP
 
 __all__ = [
-    "NextModel",
+    "Conditions",
     "Outcome",
     "Round",
     "Runs",
@@ -49,6 +47,15 @@ __all__ = [
 
 Runs = npt.NDArray[np.intp]
 """The indices of the blocks of consecutive coordinates that are sampled from one compressed vector."""
+
+
+class Conditions(NamedTuple):
+    """The facts about a run that its updates do not show."""
+
+    connected: Sequence[int] = ()  # all nodes, also those outside the sample
+    sampled: bool = False  # whether the round asked only some of them
+    follows_mean: bool = True  # whether one model follows the mean of fresh updates, without an optimiser of the app's
+    corrected: bool = False  # whether the nodes may correct their training by arrays from the server, as in SCAFFOLD
 
 
 @dataclass(frozen=True)
@@ -97,6 +104,10 @@ class Round:
         How the log names the nodes that have a name or a partition, by node id.
     models : mapping of int to mapping of str to Tensor
         If the nodes were sent different models, each one's, by node id.
+    groups : sequence of Group
+        The nodes of each distinct model, if the defence is to compare only the updates that enter the same one.
+    conditions : Conditions
+        How the run samples its nodes and takes its steps.
 
     Examples
     --------
@@ -117,7 +128,7 @@ class Round:
     model: Mapping[str, Tensor]
     updates: Sequence[Update]
     rejected: Sequence[Rejection]
-    policy: Policy
+    policy: TrimPolicy
     left_out: int = 0
     missing: int = 0
     known_norms: Mapping[float, Mapping[int, float]] = field(default_factory=dict)
@@ -129,6 +140,8 @@ class Round:
     stand_ins: Collection[int] = ()
     labels: Mapping[int, str] = field(default_factory=dict)
     models: Mapping[int, Mapping[str, Tensor]] = field(default_factory=dict)
+    groups: Sequence[Group] = ()
+    conditions: Conditions = field(default_factory=Conditions)
 
     def __len__(self) -> int:
         return len(self.updates)
@@ -301,15 +314,6 @@ class Round:
 
 
 @dataclass(frozen=True)
-class NextModel:
-    """The next global model, and its l2 distance from the previous one, not counting buffers such as BatchNorm statistics."""
-
-    arrays: ArrayRecord
-    step: float | None
-    remainders: dict[str, Tensor] = field(default_factory=dict)  # of rounding to half precision, as in `Remainders`
-
-
-@dataclass(frozen=True)
 class Outcome:
     """The result of `CompressedStrategy.aggregate`. The next model is w_{t+1} = w_t - step_size * step.
 
@@ -344,7 +348,7 @@ class Outcome:
     credited_sizes : mapping of int to float
         What is left of some ``sizes`` after stages have lowered the nodes' weights.
     after_step : callable, optional
-        Gets the next model once the strategy has taken its step, and returns it with any corrections.
+        Gets the server's `NextModel` once the strategy has taken its step, and returns it with any corrections.
     has_momentum : bool
         Whether ``step`` repeats a part of earlier steps. Below one bit, the subspace then changes slowly, as with a ``state``.
     aggregate_norm : float, optional
@@ -378,7 +382,7 @@ class Outcome:
     terms: Callable[[], Mapping[int, Tensor]] | None = None
     sizes: Mapping[int, float] = field(default_factory=dict)
     credited_sizes: Mapping[int, float] = field(default_factory=dict)
-    after_step: Callable[[NextModel], NextModel] | None = None
+    after_step: Callable[[Any], Any] | None = None
     has_momentum: bool = False
     aggregate_norm: float | None = None
     buffers_by_node: Mapping[int, Mapping[str, Tensor]] = field(default_factory=dict)

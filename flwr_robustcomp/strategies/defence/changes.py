@@ -10,10 +10,10 @@ from flwr_robustcomp.component import Component, build, resolve
 from flwr_robustcomp.construction import constructed, replaced
 from flwr_robustcomp.errors import UnknownKeyError, did_you_mean, printable, require
 from flwr_robustcomp.strategies.defence.default import STAGES, default_defence
+from flwr_robustcomp.strategies.defence.log import LOG
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.stages.comparison import Comparison
 from flwr_robustcomp.strategies.defence.stages.leniency import IdleDiscount, Leniency
-from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["StageChanges", "with_changes"]
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Literal, Protocol
 
 from torch import Tensor
 
 from flwr_robustcomp.filters import Beside, Filter
 from flwr_robustcomp.strategies.core.round import Round
 
-__all__ = ["Reference", "Root", "RunContext"]
+__all__ = ["Excuse", "Reference", "Root", "RootUpdate", "RunContext"]
+
+
+Excuse = Literal["direction", "new site"]
+"""A reason for which `LengthScreen` lets an overlong update pass, to be clipped."""
 
 
 class Reference(Protocol):
@@ -28,11 +32,21 @@ class Reference(Protocol):
         """Mix this update into the aggregate."""
 
 
+RootUpdate = tuple[Tensor, Mapping[str, Tensor]]
+"""The root's update, shape (d,), and the model that it has trained."""
+
+
 class Root(Protocol):
     """The server's training on clean examples."""
 
     def asked(self, round_: Round, filters: Sequence[Filter], longest: float) -> Reference:
         """Train if the ``filters`` need it."""
+
+    def update_from(self, round_: Round, model: Mapping[str, Tensor]) -> RootUpdate:
+        """Train from a model; raise `ConfigurationError` if that fails."""
+
+    def update_after(self, round_: Round, stepped: Iterable[tuple[str, Tensor]], trim: int) -> RootUpdate | None:
+        """Do the same from the model that a server would make of the ``stepped`` arrays; None if that is not finite."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +59,6 @@ class RunContext:
     plain_steps: bool = False  # whether one model follows the mean of fresh updates, without a server optimiser
     sampled: bool = False  # whether the round asked only some of the nodes
     caps_sizes: bool = False  # whether the weighting is "vouched"
-    screened: bool = False  # whether the length screen or a root limits the norms
-    reads_sizes: bool = False  # whether the weighting is other than "equal"
     root: Root | None = None
     corrected: bool = False  # whether the nodes may correct their training by arrays from the server, as in SCAFFOLD
+    excuses: Collection[Excuse] = ()  # the stages' `Stage.length_excuses` in this round

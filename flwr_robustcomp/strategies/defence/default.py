@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 from flwr_robustcomp._internal.user_files import MAX_NESTING
 from flwr_robustcomp.component import Component, build, resolve
@@ -26,11 +26,11 @@ __all__ = [
     "STAGES",
     "WITNESS",
     "Chain",
+    "VectorKind",
     "default_chain",
     "default_defence",
     "in_running_order",
     "is_strict",
-    "limited_recipe",
     "names_in",
     "parse_chain",
     "with_root_stage",
@@ -43,6 +43,9 @@ Chain = str | Filter | Stage | Sequence[_Member]
 
 Strings may be joined by ``+``.
 """
+
+VectorKind = Literal["updates", "sparse updates", "dense vectors", "flat vectors"]
+"""The input of a defence. A strategy may show it vectors of its own, with the model's arrays ("dense") or without ("flat")."""
 
 _DEFAULT = (
     # How long may an update be?
@@ -73,7 +76,7 @@ WITNESS = "root-witness"
 """The stage that weights the nodes by a root."""
 
 RECIPE = "loose-clipping+directions+spectral"
-"""The filters before a rule other than the mean, and of a strategy that filters dense vectors. See `limited_recipe`."""
+"""The filters before a rule other than the mean, and of a strategy that filters dense vectors."""
 
 ROOT_FILTER = "fl-trust"
 """The filter that takes the place of `RECIPE` if the server has a root."""
@@ -94,26 +97,26 @@ def default_defence(*, strict: bool = False) -> tuple[Stage, ...]:
     return tuple(STAGES[name]() for name in names)
 
 
-def default_chain(*, sparse: bool, rooted: bool, strict: bool = False) -> str:
-    """Return the names of the default stages for sparse or dense updates, with or without a root."""
-    names = list(_STRICT if strict else _DEFAULT)
-    if sparse:
-        names.remove(CoordinateLimit.name)
-    return "+".join([WITNESS, *names] if rooted else names)
-
-
-def limited_recipe(*, mean: bool) -> str:
-    """Return `RECIPE` with the limits on arrays and coordinates. A rule other than the mean is itself the latter limit."""
-    names = [RECIPE, ArrayLimit.name]
+def default_chain(vectors: VectorKind, *, mean: bool = True, rooted: bool = False, strict: bool = False) -> str:
+    """Return the names of the default stages; or those of `RECIPE`, unless the step is the ``mean`` of the updates."""
+    if mean and vectors in ("updates", "sparse updates"):
+        names = list(_STRICT if strict else _DEFAULT)
+        if vectors == "sparse updates":
+            names.remove(CoordinateLimit.name)
+        return "+".join([WITNESS, *names] if rooted else names)
+    if rooted:
+        return ROOT_FILTER
+    if vectors == "flat vectors":
+        return RECIPE
     if mean:
-        names.append(CoordinateLimit.name)
-    return "+".join(names)
+        return f"{RECIPE}+{ArrayLimit.name}+{CoordinateLimit.name}"
+    return f"{RECIPE}+{ArrayLimit.name}"  # another rule is itself a limit on the coordinates
 
 
 def is_strict(names: str) -> bool:
     """Whether a chain has the stages that make a run strict, as far as they apply to sparse updates, and no `Leniency`."""
     stages = set(names.split("+"))
-    required = set(default_chain(sparse=True, rooted=False, strict=True).split("+")) - {Response.name, "trigger-screen"}
+    required = set(default_chain("sparse updates", strict=True).split("+")) - {Response.name, "trigger-screen"}
     return stages >= required and Leniency.name not in stages
 
 

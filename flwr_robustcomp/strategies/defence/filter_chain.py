@@ -11,7 +11,7 @@ from typing import ClassVar
 
 import numpy as np
 import numpy.typing as npt
-from flwr.app import RecordDict
+import torch
 
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.ops.columns import energies_of_runs, runs_of, scale_of
@@ -22,12 +22,15 @@ from flwr_robustcomp.filters.base import Walk, walk
 from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST, Budget
-from flwr_robustcomp.strategies.core.memory import Memory, memory_in
+from flwr_robustcomp.strategies.core.memory import Memory
 from flwr_robustcomp.strategies.core.round import Runs
-from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.stage import Arrays, Stage
 from flwr_robustcomp.strategies.defence.survivors import Cause, Filtered, Survivors
 
-__all__ = ["Filters", "NormEstimates", "choose_runs", "estimate_norms", "misleading", "root_filters"]
+__all__ = ["MEMORY_RECORD", "Filters", "NormEstimates", "choose_runs", "estimate_norms", "misleading", "root_filters"]
+
+MEMORY_RECORD = "robustcomp.memory"
+"""The checkpoint record of the nodes' histories."""
 
 _DEVIATIONS = 5.0
 """The tolerance, in standard errors, of a squared norm estimated from sampled coordinates. False alarms: 1 in 1.5 million."""
@@ -156,13 +159,20 @@ class Filters(Stage):
             return survivors, None
         return survivors.without(misled, "sketch"), runs
 
-    def save(self, state: Memory | None) -> RecordDict:
-        """Return the record of the histories, if there are any."""
-        return RecordDict() if state is None else state.save()
+    @property
+    def record(self) -> str:
+        """The name of the checkpoint record."""
+        return MEMORY_RECORD
 
-    def load(self, records: RecordDict) -> Memory | None:
-        """Return the histories in the records; they start empty if there are none."""
-        return memory_in(records, self.memory)
+    def save(self, state: Memory | None) -> Arrays:
+        """Return the nodes' histories, if there are any."""
+        return {} if state is None else state.rows()
+
+    def load(self, arrays: Arrays) -> Memory | None:
+        """Load and validate the nodes' histories."""
+        if self.memory is None:
+            return None
+        return self.memory.with_rows({node: torch.from_numpy(row) for node, row in arrays.items()})
 
 
 def root_filters(filters: Sequence[Filter]) -> list[str]:

@@ -1,4 +1,4 @@
-"""`GroupedDefence`, which compares an update only with those that enter the same model.
+"""The defence of several models, which compares an update only with those that enter the same model.
 
 A *group* is the nodes that were sent one model. Nodes with a model of their own form one more group, because a strategy for
 personal models usually mixes their updates. The server cannot see where the app's code puts an update. So it limits what the
@@ -8,38 +8,30 @@ smaller groups send by all nodes' norms and sizes, which still holds if the stra
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Annotated, NamedTuple, TypeVar
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple, TypeVar
 
 import torch
-from flwr.app import RecordDict
-from pydantic import Field
 from torch import Tensor
 
-from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters.rules import Mean
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED
 from flwr_robustcomp.strategies.core.next_model import finite_norm, new_buffers, sizes_of
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.core.terms import JoinedTerms, terms_of
-from flwr_robustcomp.strategies.defence.chain import Defence, DefenceResult, States
-from flwr_robustcomp.strategies.defence.stage import Notice
-from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
-from flwr_robustcomp.strategies.replies.validation import Group
-from flwr_robustcomp.strategies.report import listed, node_label
-from flwr_robustcomp.strategies.round_plan import RoundPlan
-from flwr_robustcomp.strategies.server_step import Plain
-from flwr_robustcomp.wire.typed_record import TypedRecord
+from flwr_robustcomp.strategies.defence.log import Notice, listed, node_label
+from flwr_robustcomp.strategies.defence.measurements import Measurements
+from flwr_robustcomp.strategies.defence.result import Defended, States
+from flwr_robustcomp.strategies.defence.update import Group
 
-__all__ = ["GroupedDefence", "has_groups", "load_groups", "save_groups"]
+__all__ = ["GROUPS", "GroupPast", "defend_groups", "groups_in"]
 
 T = TypeVar("T")
 
-_NAME = "groups"
-"""The key of the groups' pasts among the stages' states. Those are the largest group's, whose past comes first."""
+_Run = Callable[[Round, States], Defended]
 
-_RECORD = "robustcomp.groups"
+GROUPS = "groups"
+"""The key of the groups' pasts among the stages' states. Those are the largest group's, whose past comes first."""
 
 _NORM_MARGIN = 2.0
 """Outside the largest group, an update may be this many times as long as the (t + 1)-th longest of all."""
@@ -53,95 +45,74 @@ _TOO_SMALL = (
 )
 
 
-class _Past(NamedTuple):
+class GroupPast(NamedTuple):
     """The nodes that a group has had, and its stages' states."""
 
     nodes: frozenset[int]
     states: States
 
 
-class _Defended(NamedTuple):
+class _GroupResult(NamedTuple):
     round_: Round
     outcome: Outcome
-    result: DefenceResult
+    measurements: Measurements
     is_limited: bool  # whether all nodes' norms limit the group's
 
 
-def has_groups(groups: Sequence[Group], states: States) -> bool:
-    """Whether the nodes get different models in this round, or have before."""
-    return len(groups) > 1 or _NAME in states
+def groups_in(round_: Round) -> list[Group]:
+    """Return the groups that have updates, the largest first. There are none if most nodes have a model of their own."""
+    present = [Group(group.nodes.intersection(round_.nodes), group.model) for group in round_.groups]
+    shared = [some for some, group in zip(present, round_.groups, strict=True) if some.nodes and len(group.nodes) > 1]
+    personal = [some for some, group in zip(present, round_.groups, strict=True) if some.nodes and len(group.nodes) == 1]
+    if len(personal) >= max((len(group.nodes) for group in shared), default=0):
+        return []
+    if personal:
+        shared.append(Group(frozenset().union(*(group.nodes for group in personal)), personal[0].model))
+    return sorted(shared, key=lambda group: -len(group.nodes))
 
 
-@dataclass(frozen=True)
-class GroupedDefence:
-    """Runs a ``defence`` on each group by itself. ``groups`` has the nodes of each distinct model."""
+def defend_groups(
+    round_: Round, groups: Sequence[Group], states: States, trims: Sequence[int | float], defend: _Run, average: _Run
+) -> Defended:
+    """``defend`` each group by itself, or ``average`` one that is too small for that.
 
-    defence: Defence
-    groups: Sequence[Group]
+    The step is the mean of the groups' steps, and each term belongs to its own group's.
+    """
+    earlier: Sequence[GroupPast] = states.get(GROUPS, ())
+    states = {name: state for name, state in states.items() if name != GROUPS}
+    budget = replace(round_.budget, rounds_down=True)
+    attackers = min(max(map(budget.expected, trims), default=0), (len(round_) - 1) // 2)
+    largest_size = _vouched([update.weight for update in round_.updates], attackers)
+    pasts = [GroupPast(earlier[0].nodes if earlier else frozenset(), states), *earlier[1:]]
+    results = []
+    next_pasts = []
+    for group in groups:
+        is_largest = group is groups[0]
+        past = _past_of(group, pasts)
+        part = _part_of(round_, group, math.inf if is_largest else largest_size)
+        defended = defend(part, past.states) if len(part) >= FEWEST_DEFENDED or not trims else None
+        if defended is not None and isinstance(defended.outcome, Outcome):
+            results.append(_GroupResult(part, defended.outcome, defended.measurements, is_limited=not is_largest))
+            group_states = defended.states
+        else:
+            results.append(_averaged(part, average))
+            group_states = past.states
+        next_pasts.append(GroupPast(past.nodes.difference(round_.nodes) | group.nodes, group_states))
 
-    def run(
-        self,
-        round_: Round,
-        plan: RoundPlan,
-        states: States,
-        moments: Mapping[str, Tensor],
-        evidence: Evidence,
-    ) -> DefenceResult:
-        """Do as `Defence.run`. The step is the mean of the groups' steps, and each term belongs to its own group's."""
-        earlier: Sequence[_Past] = states.get(_NAME, ())
-        states = {name: value for name, value in states.items() if name != _NAME}
-        groups = self._groups_in(round_)
-        if len(groups) < 2:
-            return self.defence.run(round_, plan, states, moments, evidence)
-
-        budget = replace(round_.budget, rounds_down=True)
-        attackers = min(max(map(budget.expected, self.defence.trims), default=0), (len(round_) - 1) // 2)
-        largest_size = _vouched([update.weight for update in round_.updates], attackers)
-        pasts = [_Past(earlier[0].nodes if earlier else frozenset(), states), *earlier[1:]]
-        defended = []
-        next_pasts = []
-        for group in groups:
-            is_largest = group is groups[0]
-            past = _past_of(group, pasts)
-            part = _part_of(round_, group, math.inf if is_largest else largest_size)
-            defended.append(self._defend(part, plan, past.states, evidence, is_largest=is_largest))
-            next_pasts.append(_Past(past.nodes.difference(round_.nodes) | group.nodes, defended[-1].result.states))
-
-        outcome = _joined(round_, defended, attackers)
-        next_states = {**next_pasts[0].states, _NAME: next_pasts}
-        notices = [notice for group in defended for notice in group.result.notices]
-        evidence = _joined_evidence([group.result.evidence for group in defended], outcome.sizes)
-        return DefenceResult(outcome, next_states, evidence, notices)
-
-    def _groups_in(self, round_: Round) -> list[Group]:
-        """Return the groups that have updates, the largest first. There are none if the step is no plain mean."""
-        defence = self.defence
-        if type(defence.rule) is not Mean or type(defence.optimiser) is not Plain or defence.root is not None:
-            return []
-        present = [Group(group.nodes.intersection(round_.nodes), group.model) for group in self.groups]
-        shared = [some for some, group in zip(present, self.groups, strict=True) if some.nodes and len(group.nodes) > 1]
-        personal = [some for some, group in zip(present, self.groups, strict=True) if some.nodes and len(group.nodes) == 1]
-        if len(personal) >= max((len(group.nodes) for group in shared), default=0):
-            return []
-        if personal:
-            shared.append(Group(frozenset().union(*(group.nodes for group in personal)), personal[0].model))
-        return sorted(shared, key=lambda group: -len(group.nodes))
-
-    def _defend(self, round_: Round, plan: RoundPlan, states: States, evidence: Evidence, *, is_largest: bool) -> _Defended:
-        """Run the defence on one group. If that is too small for it, take the group's mean."""
-        if len(round_) >= FEWEST_DEFENDED or not self.defence.trims:
-            result = self.defence.run(round_, plan, states, {}, evidence)
-            if isinstance(result.outcome, Outcome):
-                return _Defended(round_, result.outcome, result, is_limited=not is_largest)
-        mean = replace(self.defence, trim=0, filters=(), stages=(), length_screen=None, sketch=None, memory=None)
-        result = mean.run(round_, plan, {}, {}, evidence)
-        if not isinstance(result.outcome, Outcome):
-            raise result.outcome
-        notice = Notice("small group", _TOO_SMALL % listed([node_label(node, round_.labels) for node in round_.nodes]))
-        return _Defended(round_, result.outcome, replace(result, states=states, notices=[notice]), is_limited=True)
+    outcome = _joined(round_, results, attackers)
+    measurements = _joined_measurements([result.measurements for result in results], outcome.sizes)
+    return Defended(outcome, {**next_pasts[0].states, GROUPS: next_pasts}, measurements)
 
 
-def _past_of(group: Group, pasts: Sequence[_Past]) -> _Past:
+def _averaged(round_: Round, average: _Run) -> _GroupResult:
+    mean = average(round_, {})
+    if not isinstance(mean.outcome, Outcome):
+        raise mean.outcome
+    notice = Notice("small group", _TOO_SMALL % listed([node_label(node, round_.labels) for node in round_.nodes]))
+    return _GroupResult(round_, mean.outcome, replace(mean.measurements, notices=[notice]), is_limited=True)
+
+
+def _past_of(group: Group, pasts: Sequence[GroupPast]) -> GroupPast:
     """Return the past in which most of a group's nodes were. So a node keeps its standing when its group splits."""
     return max(pasts, key=lambda past: len(past.nodes & group.nodes))
 
@@ -164,7 +135,7 @@ def _merged(mappings: Iterable[Mapping[int, T]]) -> dict[int, T]:
     return dict(sorted(item for mapping in mappings for item in mapping.items()))
 
 
-def _joined(round_: Round, groups: Sequence[_Defended], attackers: int) -> Outcome:
+def _joined(round_: Round, groups: Sequence[_GroupResult], attackers: int) -> Outcome:
     """Return the outcome of the whole round."""
     outcomes = [group.outcome for group in groups]
     counted = _merged(outcome.sizes for outcome in outcomes)
@@ -209,7 +180,7 @@ def _joined(round_: Round, groups: Sequence[_Defended], attackers: int) -> Outco
     )
 
 
-def _buffers_of(group: _Defended, groups: Sequence[_Defended], attackers: int) -> Mapping[str, Tensor]:
+def _buffers_of(group: _GroupResult, groups: Sequence[_GroupResult], attackers: int) -> Mapping[str, Tensor]:
     """Return a group's next buffers. In a limited group, one that would move too far stays as it is."""
     round_ = group.round_
     buffers = group.outcome.buffers
@@ -233,50 +204,12 @@ def _distance(first: Tensor, second: Tensor) -> float:
     return finite_norm((first.double() - second.double()).reshape(-1))
 
 
-def _joined_evidence(by_group: Sequence[Evidence], sizes: Mapping[int, float]) -> Evidence:
-    """Return the largest group's evidence, with all nodes' ``sizes``, and those that the stages have named or excused."""
-    symptoms = _merged(evidence.from_stages or {} for evidence in by_group)
-    excused = [node for evidence in by_group for node in evidence.excused]
-    return replace(by_group[0], from_stages=symptoms or by_group[0].from_stages, excused=excused, sizes=sizes)
-
-
-# -- checkpoints ---------------------------------------------------------------------------------------------------------
-
-
-class _Stored(TypedRecord):
-    is_mixed: bool = False  # a part of the format, which nothing reads
-    nodes: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(strict=False)] = ()
-    groups: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(strict=False)] = ()  # an index for each of the nodes
-
-
-def _prefix(index: int) -> str:
-    return f"{_RECORD}.{index}."
-
-
-def save_groups(defence: Defence, states: States) -> RecordDict:
-    """Return the records of the groups, apart from the states of the largest."""
-    pasts: Sequence[_Past] = states.get(_NAME, ())
-    if not pasts:
-        return RecordDict()
-    members = [(node, index) for index, past in enumerate(pasts) for node in sorted(past.nodes)]
-    nodes = tuple(node for node, _ in members)
-    stored = _Stored(nodes=nodes, groups=tuple(index for _, index in members))
-    records = RecordDict({_RECORD: stored.record()})
-    for index, past in enumerate(pasts[1:], start=1):
-        records.update({_prefix(index) + name: record for name, record in defence.save(past.states).items()})
-    return records
-
-
-def load_groups(defence: Defence, records: RecordDict) -> States:
-    """Return the state that `save_groups` wrote, as an entry for the stages' states; or raise `ConfigurationError`."""
-    stored = _Stored.in_checkpoint(records, _RECORD)
-    if stored is None:
-        return {}
-    require(len(stored.groups) == len(stored.nodes), f"{_RECORD}.groups", len(stored.groups), "one for each node")
-    pasts = []
-    for index in sorted(set(stored.groups)):
-        nodes = frozenset(node for node, group in zip(stored.nodes, stored.groups, strict=True) if group == index)
-        prefix = _prefix(index)
-        own = {name.removeprefix(prefix): record for name, record in records.items() if name.startswith(prefix)}
-        pasts.append(_Past(nodes, defence.load(RecordDict(own))))
-    return {_NAME: pasts}
+def _joined_measurements(by_group: Sequence[Measurements], sizes: Mapping[int, float]) -> Measurements:
+    """Return the largest group's measurements, with all nodes' ``sizes``, symptoms and excuses, and all notices."""
+    return replace(
+        by_group[0],
+        symptoms=_merged(measurements.symptoms for measurements in by_group),
+        excused={node for measurements in by_group for node in measurements.excused},
+        sizes=sizes,
+        notices=[notice for measurements in by_group for notice in measurements.notices],
+    )

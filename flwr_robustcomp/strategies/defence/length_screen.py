@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Any, ClassVar
 
 import numpy as np
-from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters.length import length_limit
@@ -16,10 +15,11 @@ from flwr_robustcomp.filters.weights import relative_sizes
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.buffers import clip_buffers
-from flwr_robustcomp.strategies.defence.stage import Excuse, Stage, ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.context import Excuse, RunContext
+from flwr_robustcomp.strategies.defence.measurements import Measurements
+from flwr_robustcomp.strategies.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.defence.witnesses import Witnesses
-from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 
 __all__ = ["NORM_MARGIN", "LengthScreen", "overlong", "without_overflows"]
 
@@ -50,7 +50,8 @@ class LengthScreen(Stage):
     are not dropped when others stop. An update whose norm is explained by its node's example count passes, to be clipped.
     A small array that outweighs the rest of its update, such as a scaler, is first clipped by itself (`defence.buffers`).
 
-    Up to ``factor_of_two`` times the median, an update also passes if it has one of the ``excuses``:
+    Up to ``factor_of_two`` times the median, an update also passes if it has one of the ``excuses``. With
+    ``hears_stages``, these are the other stages' `Stage.length_excuses`:
 
     - "direction": it points the majority's way, as with more local epochs.
     - "new site": it has been about as long since its node's first reply. A trained model serves the old sites so well that
@@ -61,8 +62,13 @@ class LengthScreen(Stage):
     factor_of_two: float | None = _DIVERGED
     before_clipping: bool = False
     excuses: Collection[Excuse] = ()
+    hears_stages: bool = False
 
     name: ClassVar[str] = "length-screen"
+
+    def for_chain(self, chain: Sequence[Stage], context: RunContext) -> Stage:
+        """Return the stage with the round's number of attackers, and its excuses."""
+        return replace(self, trim=context.trim, excuses=context.excuses if self.hears_stages else self.excuses)
 
     def factor_for(self, nodes: int) -> float | None:
         """Return the multiple of the median norm above which a round of ``nodes`` drops updates; None for no limit."""
@@ -126,22 +132,22 @@ class LengthScreen(Stage):
         will_be_clipped = np.array([node in excused for node in nodes]) & ~survivors.spared
         return np.asarray(is_long & ~will_be_clipped)
 
-    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, measurements: Measurements) -> Outcome:
         """Tell the findings which overlong updates may be a new site's."""
-        evidence.new_sites = (survivors.note(_NewSites) or _NewSites()).nodes
+        measurements.new_sites = (survivors.note(_NewSites) or _NewSites()).nodes
         return outcome
 
-    def save(self, state: Any) -> RecordDict:
+    def save(self, state: Any) -> Arrays:
         """Serialise the cut-off and the nodes' first norms."""
         arrays = dict(state)
         first_lengths = arrays.pop("first", None)
         if first_lengths:
             arrays |= {"nodes": ids_to_bytes(first_lengths), "lengths": [*first_lengths.values()]}
-        return super().save(arrays)
+        return arrays
 
-    def load(self, records: RecordDict) -> Any:
+    def load(self, arrays: Arrays) -> Any:
         """Load and validate the highest cut-off so far and the nodes' first norms."""
-        state = super().load(records)
+        state = super().load(arrays)
         first = {name: state.pop(name) for name in ("nodes", "lengths") if name in state}
         count = np.size(first.get("lengths", ()))
         self.checked(state, limit=())

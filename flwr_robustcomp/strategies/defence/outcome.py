@@ -22,12 +22,12 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.filtering import distances, largest_kept_norm, verdicts
 from flwr_robustcomp.strategies.core.next_model import StepVector, SumByArray, as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.defence.measurements import Measurements
 from flwr_robustcomp.strategies.defence.notes import Directions, ExcusedDrops, LoneArrays
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms, ruled_sum
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
-from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
-from flwr_robustcomp.strategies.report import Verdict
+from flwr_robustcomp.strategies.defence.verdicts import Verdict
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 
 __all__ = ["Aggregate", "Step", "combine", "compute_step", "outcome_of", "skipped_round", "with_buffers_and_reports"]
@@ -213,18 +213,18 @@ def _unclipped_shares(survivors: Survivors) -> Matrix:
 
 
 def with_buffers_and_reports(
-    outcome: Outcome, stages: Sequence[Stage], round_: Round, survivors: Survivors, evidence: Evidence
+    outcome: Outcome, stages: Sequence[Stage], round_: Round, survivors: Survivors, measurements: Measurements
 ) -> Outcome:
-    """Let each of the ``stages`` that have run set the buffers, and add to the report and to the ``evidence`` for findings."""
+    """Let each of the ``stages`` that have run set the buffers, and add to the report and to the ``measurements``."""
     lone_arrays = survivors.note(LoneArrays)
     if lone_arrays is not None and survivors.is_clipped:
-        evidence.silenced = lone_arrays.trainers
-    evidence.excused = (survivors.note(ExcusedDrops) or ExcusedDrops()).nodes
+        measurements.silenced = lone_arrays.trainers
+    measurements.excused.update((survivors.note(ExcusedDrops) or ExcusedDrops()).nodes)
     for stage in reversed(stages):
         buffers = stage.next_buffers(round_, survivors, outcome)
         if buffers is not None:
             outcome = replace(outcome, buffers=buffers)
-        outcome = stage.add_to_report(round_, survivors, outcome, evidence)
+        outcome = stage.add_to_report(round_, survivors, outcome, measurements)
     return outcome
 
 

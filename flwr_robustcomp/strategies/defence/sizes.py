@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 import numpy as np
-from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters import Matrix
@@ -15,11 +14,18 @@ from flwr_robustcomp.filters.weights import Weights, capped, explained_lengths, 
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.filtering import LONGEST, WeightedUpdates, Weighting, federation_sizes
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.stage import Stage, ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.log import Notice
+from flwr_robustcomp.strategies.defence.measurements import Measurements
+from flwr_robustcomp.strategies.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 
 __all__ = ["Sizes", "counted_sizes"]
+
+_EQUAL_WEIGHTS = (
+    "The nodes report different sizes, but count equally, because no stage in filters clips norms. "
+    'Set weighting to "vouched" or "equal", or remove stages with the option stages'
+)
 
 
 @dataclass(frozen=True)
@@ -38,17 +44,21 @@ class Sizes(Stage):
     full, but above that limit it may grow only by the factor ``growth`` per reply. In both modes the filters may drop any t
     nodes, however large their counts. A trusted node's count is never limited.
 
-    With declared sizes, t attackers among m updates mean t/m of the weight of all ``connected`` nodes, not of the round's.
+    With declared sizes, t attackers among m updates mean t/m of the weight of all connected nodes, not of the round's.
     Under sampling, or while a large node is late, one Byzantine node can hold most of a round's weight.
     """
 
     weighting: Weighting = "equal"
     roster: Roster = field(default_factory=Roster)
-    connected: Sequence[int] = ()
     explains_lengths: bool = True
+    warns: bool = False  # whether the user may not have meant equal weights
     growth: float = 1.1
 
     name: ClassVar[str] = "sizes"
+
+    def for_chain(self, chain: Sequence[Stage], context: RunContext) -> Stage:
+        """Return the stage with the round's number of attackers."""
+        return replace(self, trim=context.trim)
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Compute the updates' weights. With "examples" weighting, the state holds the last count used for each node."""
@@ -61,7 +71,7 @@ class Sizes(Stage):
         elif self.weighting == "vouched" and not self.roster.smallest:
             sizes = _vouched_sizes(round_, trusted, trim)
         else:
-            sizes, attackers_share = self._declared_sizes(round_.nodes)
+            sizes, attackers_share = self._declared_sizes(round_)
         updates = self._weighted_updates(survivors.updates, sizes, trusted, attackers_share)
         return replace(survivors, updates=updates).with_note(_AllSizes(survivors.by_node(sizes))), state
 
@@ -79,9 +89,10 @@ class Sizes(Stage):
         last_sizes.update(zip(nodes, sizes.tolist(), strict=True))
         return sizes, {"nodes": ids_to_bytes(last_sizes), "sizes": np.array([*last_sizes.values()])}
 
-    def _declared_sizes(self, nodes: Sequence[int]) -> tuple[Matrix, float]:
+    def _declared_sizes(self, round_: Round) -> tuple[Matrix, float]:
         """Return the roster's sizes, which are equal if it has none, and the share of their sum that attackers may hold."""
-        federation = federation_sizes([*self.connected, *nodes], self.roster)
+        nodes = round_.nodes
+        federation = federation_sizes([*round_.conditions.connected, *nodes], self.roster)
         sizes = np.array([federation[node] for node in nodes], float)
         share_of_federation = weight_budget(self.trim / len(nodes), federation.values())
         return sizes, share_of_federation * sum(federation.values()) / sizes.sum()
@@ -100,7 +111,7 @@ class Sizes(Stage):
             return replace(updates, scales=explained_lengths(np.minimum(equal.norms, LONGEST), sizes))
         return updates
 
-    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, measurements: Measurements) -> Outcome:
         """Report the sizes, and what the stages have left of them, unless they are equal or another stage has done so."""
         are_equal = self.weighting == "equal" and not self.roster.smallest
         if are_equal or outcome.sizes:
@@ -108,12 +119,18 @@ class Sizes(Stage):
         sizes = counted_sizes(survivors)
         if not survivors.credits:
             return replace(outcome, sizes=sizes)
-        evidence.sizes = sizes
+        measurements.sizes = sizes
         return replace(outcome, sizes=sizes, credited_sizes=survivors.by_node(survivors.credited_sizes))
 
-    def load(self, records: RecordDict) -> Any:
+    def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
+        """Warn if the nodes report different sizes, which count for nothing."""
+        if self.warns and len(set(survivors.claimed_sizes)) > 1:
+            return [Notice("equal weights", _EQUAL_WEIGHTS)]
+        return ()
+
+    def load(self, arrays: Arrays) -> Any:
         """Load and validate the last example counts from a checkpoint, which stores each node id as eight bytes."""
-        state = super().load(records)
+        state = super().load(arrays)
         count = np.size(state.get("sizes"))
         return self.checked(state, nodes=(count, 8), sizes=(count,))
 

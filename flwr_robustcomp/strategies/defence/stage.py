@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import logging
 import math
 import traceback
 from abc import ABC, abstractmethod
@@ -12,36 +11,32 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from numbers import Integral, Real
 from pathlib import Path
-from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
-from flwr.app import Array, ArrayRecord, RecordDict
 from torch import Tensor
 
-from flwr_robustcomp import wire
 from flwr_robustcomp.construction import ANY_CLASS, constructing, copied
-from flwr_robustcomp.errors import ConfigurationError, WireError, printable, require
+from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters.base import check_trim
-from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.defence.context import Excuse, RunContext
+from flwr_robustcomp.strategies.defence.log import LOG, Notice, listed, node_label
+from flwr_robustcomp.strategies.defence.measurements import Measurements
 from flwr_robustcomp.strategies.defence.notes import ExcusedDrops
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.flower.builtin import is_user_code
-from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
-from flwr_robustcomp.strategies.report import listed, node_label
-from flwr_robustcomp.wire.flower import LOG
 
 __all__ = [
-    "Excuse",
+    "Arrays",
     "Notice",
     "Stage",
     "StepCorrection",
+    "SteppedModel",
     "check_tuned",
     "guarded",
     "ids_from_bytes",
     "ids_to_bytes",
-    "log_new",
     "tuned",
 ]
 
@@ -71,27 +66,19 @@ def check_tuned(part: Any, owner: str) -> None:
         require(is_number and least <= value <= most, f"{parameter.name} of {owner!r}", value, allowed)
 
 
-Excuse = Literal["direction", "new site"]
-"""A reason for which `LengthScreen` lets an overlong update pass, to be clipped."""
-
-StepCorrection = Callable[[NextModel, Any], tuple[NextModel, Any]]
-"""(the next model, a stage's state) -> the corrected model, and the next state."""
+Arrays = Mapping[str, Any]
+"""A stage's state as a checkpoint holds it: NumPy arrays by name."""
 
 
-class Notice(NamedTuple):
-    """A line for the log, which a run prints once for each topic."""
+class SteppedModel(NamedTuple):
+    """The model after the strategy's step, and that step's l2 norm if it is known."""
 
-    topic: str
-    text: str
-    level: int = logging.WARNING
+    arrays: Mapping[str, Tensor]
+    step: float | None
 
 
-def log_new(notices: Iterable[Notice], logged: set[str]) -> None:
-    """Log the first notice on each topic that is not yet among the ``logged`` ones, and add it to them."""
-    for topic, text, level in notices:
-        if topic not in logged:
-            logged.add(topic)
-            LOG.log(level, "%s", text)
+StepCorrection = Callable[[SteppedModel, Any], tuple[Mapping[str, Tensor], Any]]
+"""(the next model, a stage's state) -> the arrays to replace in that model, and the next state."""
 
 
 @dataclass(frozen=True)
@@ -184,8 +171,8 @@ class Stage(ABC):
         """Return a function that may change the model once the strategy has taken the step of the final ``survivors``."""
         return None
 
-    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
-        """Add what the stage has seen to the ``evidence`` for findings, and return the outcome with its additions.
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, measurements: Measurements) -> Outcome:
+        """Add what the stage has seen to the ``measurements``, and return the outcome with its additions.
 
         ``round_`` has all updates, and ``survivors`` are the final ones. The stages report in reverse order, so an earlier
         stage has the last word. The app's strategy is handed the outcome's ``sizes``; nothing else here changes the model.
@@ -217,24 +204,13 @@ class Stage(ABC):
         self.checked({name: np.where(np.isfinite(array), array, np.nan) for name, array in unsigned.items()}, **shapes)
         return state
 
-    def save(self, state: Any) -> RecordDict:
-        """Serialise the stage's state as checkpoint records."""
-        if not state:
-            return RecordDict()
-        for key in state:
-            require(isinstance(key, str), f"keys in the state of {self.name!r}", key, "strings, such as str(node)")
-        arrays = ArrayRecord({key: Array(np.asarray(value)) for key, value in state.items()})
-        return RecordDict({self.record: arrays})
+    def save(self, state: Any) -> Arrays:
+        """Return the stage's state as arrays by name. Override this and `load` for a state that is no such dict."""
+        return dict(state or {})
 
-    def load(self, records: RecordDict) -> Any:
-        """Load the state that `save` wrote; return the initial state if the records contain none."""
-        key = self.record
-        record: Any = records.get(key, ArrayRecord())
-        require(isinstance(record, ArrayRecord), repr(key), type(record).__name__, "an ArrayRecord")
-        try:
-            return {name: tensor.numpy() for name, tensor in wire.from_arrays(record).items()}
-        except WireError as error:
-            raise ConfigurationError(f"{key!r} must hold arrays that can be read: {error}") from error
+    def load(self, arrays: Arrays) -> Any:
+        """Return the state that `save` has turned into these arrays, or the initial state if there are none."""
+        return dict(arrays)
 
 
 _Test = Callable[[Collection[int]], bool]
@@ -243,7 +219,7 @@ _Test = Callable[[Collection[int]], bool]
 
 def guarded(stage: Stage) -> Callable[[Survivors, Any], tuple[Survivors, Any]]:
     """Return a built-in stage as it is, and a user's behind a guard against replies that make it raise."""
-    if not is_user_code(stage):
+    if type(stage).__module__.partition(".")[0] == "flwr_robustcomp":
         return stage
     return functools.partial(_run_user_stage, stage)
 

@@ -26,7 +26,7 @@ from flwr_robustcomp.strategies.core.terms import Ranges, Terms
 from flwr_robustcomp.strategies.defence.notes import LoneArrays
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Clipped, Survivors
-from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.defence.update import Update
 
 __all__ = ["clip_arrays", "clipped_sum", "clipped_terms", "ruled_sum", "with_momentum"]
 

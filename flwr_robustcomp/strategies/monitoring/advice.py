@@ -7,8 +7,9 @@ from dataclasses import dataclass
 
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.roster import Roster, quoted
-from flwr_robustcomp.strategies.finding import ROOT, Finding
-from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS, TRIGGER
+from flwr_robustcomp.strategies.defence.log import ROOT
+from flwr_robustcomp.strategies.defence.measurements import OTHER_INPUTS, TRIGGER
+from flwr_robustcomp.strategies.finding import Finding
 
 __all__ = ["USE_DEFAULTS", "Remedies"]
 

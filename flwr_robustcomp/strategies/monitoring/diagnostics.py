@@ -11,15 +11,18 @@ from pydantic import BaseModel, Field
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.finding import ROOT, Finding, grouped, ranked, table
+from flwr_robustcomp.strategies.defence.log import ROOT, listed, node_label
+from flwr_robustcomp.strategies.defence.measurements import TRIGGER
+from flwr_robustcomp.strategies.defence.verdicts import Reason, Rejection
+from flwr_robustcomp.strategies.finding import Finding, grouped, ranked, table
 from flwr_robustcomp.strategies.monitoring.advice import USE_DEFAULTS, Remedies
 from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
 from flwr_robustcomp.strategies.monitoring.drops import Drops, weigh_drops
 from flwr_robustcomp.strategies.monitoring.incident import Incident
 from flwr_robustcomp.strategies.monitoring.steps import StepWatch, good_by_steps
 from flwr_robustcomp.strategies.monitoring.symptom_tracker import SymptomTracker, times
-from flwr_robustcomp.strategies.monitoring.symptoms import FAR_OUT, TRIGGER, Evidence
-from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed, node_label
+from flwr_robustcomp.strategies.monitoring.symptoms import FAR_OUT, Evidence
+from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 
 __all__ = [
@@ -106,7 +109,7 @@ class NodeWatch(BaseModel):
             evidence,
             trusted=lambda node: roster is not None and roster[node].trusted,
             advice=lambda finding: remedies.for_node(
-                finding, self.findings.trustable, self.findings.told_held, evidence.new_sites
+                finding, self.findings.trustable, self.findings.told_held, evidence.defence.new_sites
             ),
         )
         arisen = grouped(finding for finding in news if not finding.cleared)
@@ -231,7 +234,7 @@ class NodeWatch(BaseModel):
             return None
         sizes = {node: roster[node].examples or report.examples.get(node) or 1 for node in nodes}
         data = _shares(sizes)
-        weights = _shares(evidence.sizes or report.weights or dict.fromkeys(nodes, 1))
+        weights = _shares(evidence.defence.sizes or report.weights or dict.fromkeys(nodes, 1))
         capped = [node for node in nodes if weights.get(node, 0) < 0.9 * data[node] and roster[node].examples is None]
         share = sum(data.get(node, 0) for node in capped)
         weight = sum(weights.get(node, 0) for node in capped)
@@ -254,9 +257,9 @@ class NodeWatch(BaseModel):
     def _looks_sound(self, node: int, report: RoundReport, evidence: Evidence) -> bool:
         """Whether a large node has never had a finding, and its update has no symptom, is not short, and agrees."""
         usual_norm = statistics.median(report.norms.values() or [0])
-        usual_agreement = statistics.median(evidence.agreement.values() or [0])
+        usual_agreement = statistics.median(evidence.defence.agreement.values() or [0])
         moves = 2 * report.norms.get(node, 0) >= usual_norm
-        agrees = 2 * evidence.agreement.get(node, 1) >= usual_agreement
+        agrees = 2 * evidence.defence.agreement.get(node, 1) >= usual_agreement
         return moves and agrees and not self.findings.doubts(node) and node not in self.findings.latest
 
     def _minority_warning(self, report: RoundReport) -> str | None:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from flwr_robustcomp.errors import printable
+from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.defence.measurements import Measurements
 from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
 from flwr_robustcomp.strategies.monitoring.incident import Incident
+from flwr_robustcomp.strategies.monitoring.moves import measure_moves
 from flwr_robustcomp.strategies.monitoring.steps import StepWatch, good_by_steps, growing
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
@@ -69,6 +72,14 @@ class Monitor:
     def enter_round(self, plan: RoundPlan) -> None:
         """Note the settings on which the advice in the round's report depends."""
         self._plan = plan
+
+    def hear(self, measurements: Measurements) -> None:
+        """Take the defence's measurements of the current round."""
+        self.evidence.defence = measurements
+
+    def note_moves(self, round_: Round, norms: Mapping[int, float], weights: Sequence[float]) -> None:
+        """Measure how far each of a round's updates pulls the step, in which they have these ``weights``."""
+        self.evidence.moves = measure_moves(round_, norms, weights, followed=self.changes.directions)
 
     def judge(self, report: RoundReport, validated: ValidatedReplies) -> RoundReport:
         """Return the report with its findings, warnings and alarm, and begin the next round's evidence."""

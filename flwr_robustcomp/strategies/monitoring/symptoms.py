@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -17,20 +17,22 @@ from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters.similarity import AGREEING
-from flwr_robustcomp.strategies.finding import OTHER_INPUTS, ROOT, TRIGGER
-from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.defence.log import ROOT
+from flwr_robustcomp.strategies.defence.measurements import Measurements, Symptom
+from flwr_robustcomp.strategies.defence.update import Update
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 
-__all__ = ["CLIMBS", "FAR_OUT", "HUGE_NORM", "OTHER_INPUTS", "TRIGGER", "Evidence", "Move", "Symptom"]
+__all__ = [
+    "FAR_OUT",
+    "HUGE_NORM",
+    "Evidence",
+    "Move",
+]
 
 FAR_OUT = ("huge", "statistics")
 """The symptoms of which one reply can ruin the model."""
-
-CLIMBS = "climbs"
-"""The symptom of a node that `Response` has dropped."""
 
 # Running variances.
 _FAR_VARIANCE = 30.0  # a ratio; non-IID labels give about 2, and inputs of k times the scale k^2
@@ -73,17 +75,6 @@ _HELD_SHARE = 0.5
 _HELD_ORDINARY_SHARE = 0.25  # by chance, the reputation halves an ordinary update's weight for a few rounds
 
 
-class Symptom(NamedTuple):
-    """An anomaly of one reply: its kind, the measured value over the usual one, and the array that it is in."""
-
-    kind: str
-    ratio: float = 0.0
-    array: str = ""
-    detail: str = ""  # the error of a root that fails, or the stage that holds the update back
-    since: int | None = None  # the first round, if a stage has followed the node since then
-    share: float | None = None  # of the weight that FedAvg would give the update, if the defence holds it back
-
-
 class Move(NamedTuple):
     """An update's norm, that times its weight in the step, and for a heavy node a sketch of its direction."""
 
@@ -94,20 +85,14 @@ class Move(NamedTuple):
 
 @dataclass
 class Evidence:
-    """A round's measurements beyond its report. The defence and the server fill them in, and `examine` completes them."""
+    """A round's measurements beyond its report. The `Monitor` fills them in, and `examine` completes them."""
 
     peak: float = 0.0  # the largest median norm so far, slowly fading; 0 before the first
-    agreement: Mapping[int, float] = field(default_factory=dict)  # each node's mean cosine with the majority, if known
-    silenced: Mapping[str, Sequence[int]] = field(default_factory=dict)  # unchanged arrays, and who trained them
+    defence: Measurements = field(default_factory=Measurements)
     symptoms: dict[int, Symptom] = field(default_factory=dict)  # each node's gravest
     fresh: Sequence[int] = ()  # the nodes with a new reply, so that a stand-in is judged once
     collapse: Symptom | None = None  # of the new model's statistics
-    sizes: Mapping[int, float] | None = None  # as counted, if stages have made the report's weights differ from them
-    heard_root: bool = False
-    from_stages: Mapping[int, Symptom] | None = None  # those that the defence has noticed
-    excused: Collection[int] = ()  # the nodes that a stage has dropped for a cause that is no symptom
     moves: Mapping[int, Move] | None = None  # for `ChangeWatch`
-    new_sites: Collection[int] = ()  # the nodes whose updates have been overlong from the first, as a new site's are
 
     @np.errstate(all="ignore")  # a ratio of hostile values may be infinite or undefined
     def compare_variances(self, updates: Sequence[Update], model: Mapping[str, Tensor], new: ArrayRecord | None) -> None:
@@ -138,29 +123,22 @@ class Evidence:
                 if now > _FAR_VARIANCE * max(usual, last):
                     self.collapse = Symptom("statistics", now / last, name)
 
-    def hear_root(self, cosines: Mapping[int, float], failure: str | None, *, opposed: bool) -> None:
-        """Note the root's symptom, if any. The nodes that it has excluded are judged by their ``cosines`` with it."""
-        self.heard_root = True
-        if self.agreement:
-            self.agreement = {**cosines, **self.agreement}
-        if failure is not None:
-            self.symptoms[ROOT] = Symptom("root fails", detail=printable(failure, 400))
-        elif opposed:
-            self.symptoms[ROOT] = Symptom("root opposed")
-
     def examine(self, report: RoundReport, validated: ValidatedReplies, *, uses_root: bool = False) -> None:
         """Complete the ``symptoms``, in O(m log m) for m replies. ``uses_root`` says that clean examples set the weights."""
         nodes = report.norms or report.kept
         self.fresh = [node for node in nodes if node not in report.staleness or node in report.overdue]
-        if self.heard_root:
+        defence = self.defence
+        if defence.heard_root:
             self.fresh.append(ROOT)
-        if statistics.median(self.agreement.values() or [0]) >= AGREEING:  # so the model is not yet trained
-            self.new_sites = ()
+        if defence.root_symptom is not None:
+            self.symptoms[ROOT] = defence.root_symptom
+        if statistics.median(defence.agreement.values() or [0]) >= AGREEING:  # so the model is not yet trained
+            self.defence = replace(defence, new_sites=())
         of_updates = self._compare_updates(report, {**report.norms, **validated.norms, **validated.full_norms}, uses_root)
-        last_to_first = reversed([*self.silenced.items()])  # so that a layer's weights are named, and not its bias
+        last_to_first = reversed([*defence.silenced.items()])  # so that a layer's weights are named, and not its bias
         lone = {node: Symptom("lone array", array=name) for name, trainers in last_to_first for node in trainers}
         huge = {node: symptom for node, symptom in of_updates.items() if symptom.kind == "huge"}
-        of_stages = {node: symptom for node, symptom in (self.from_stages or {}).items() if report.norms.get(node)}
+        of_stages = {node: symptom for node, symptom in defence.symptoms.items() if report.norms.get(node)}
         for node in of_stages.keys() & of_updates.keys():
             of_stages[node] = of_stages[node]._replace(share=of_updates[node].share, detail=of_updates[node].detail)
         gravest = of_updates | of_stages | lone | self.symptoms | huge
@@ -195,11 +173,11 @@ class _Peers:
         self.report = report
         self.norms = norms
         self.peak = evidence.peak
-        self.agreement = evidence.agreement
-        self.excused = evidence.excused
+        self.agreement = evidence.defence.agreement
+        self.excused = evidence.defence.excused
         self.moves = evidence.moves or {}
         self.all_examples = sum(report.examples.get(node, 1) for node in report.norms)
-        self.clips_large_nodes = evidence.heard_root or not uses_root
+        self.clips_large_nodes = evidence.defence.heard_root or not uses_root
 
         self.sizes = dict.fromkeys(norms, 1.0)
         usual_size = _median(report.examples[node] for node in report.norms if report.examples.get(node))
@@ -219,7 +197,7 @@ class _Peers:
         self.usual_agreement = statistics.median(self.agreement.values() or [0])
         deviation = _median(abs(cosine - self.usual_agreement) for cosine in self.agreement.values())
         self.far_cosine = max(_FAR_COSINE, _FAR_DEVIATIONS * deviation)
-        self.new_sites = evidence.new_sites
+        self.new_sites = evidence.defence.new_sites
 
     def _relative_lengths(self) -> dict[int, float]:
         """Return the lengths of the fresh updates. A stale one is longer for no fault of its own."""

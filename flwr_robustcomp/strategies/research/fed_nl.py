@@ -6,7 +6,7 @@ import math
 import statistics
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,6 +18,7 @@ from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.core.next_model import as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.defence.default import VectorKind
 from flwr_robustcomp.strategies.research.byz_ef21 import ByzEF21
 from flwr_robustcomp.strategies.research.node_vectors import as_sent
 from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
@@ -74,7 +75,7 @@ class FedNL(ByzEF21):
     0.5
     """
 
-    _sees_arrays: ClassVar[bool] = False  # the defence runs twice in a round: on a flat gradient, and on a flat Hessian
+    _vector_kind: VectorKind = "flat vectors"  # the defence runs twice in a round: on a flat gradient, and on a flat Hessian
 
     def __init__(self, *, curvature: float = 1e-3, shift: float = 0.5, **options: Any) -> None:
         require(0 < curvature < math.inf, "curvature", curvature, "positive and finite")

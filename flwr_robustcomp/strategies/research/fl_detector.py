@@ -17,7 +17,7 @@ from flwr_robustcomp.filters.rules.consistency import hessian_product, upper_clu
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.report import Verdict
+from flwr_robustcomp.strategies.defence.verdicts import Verdict
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.strategies.state import Tensors
 from flwr_robustcomp.wire.flower import LOG

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, ClassVar, Literal, TypeVar, cast, get_args
 
 import torch
-from flwr.app import Message, RecordDict
+from flwr.app import RecordDict
 from torch import Tensor
 
 from flwr_robustcomp._internal.numbers import is_number
@@ -19,7 +19,8 @@ from flwr_robustcomp.compressors.coding.values import is_finite, values_in_bytes
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.core.next_model import as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.defence.default import VectorKind
+from flwr_robustcomp.strategies.defence.update import Update
 from flwr_robustcomp.strategies.replies.validation import mapped
 from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 from flwr_robustcomp.strategies.server_step import check_vectors
@@ -98,7 +99,7 @@ class NodeVectors(RobustCompressed):
     (`VectorMemory`). The Gram matrix for the filters is computed a few vectors at a time. Checkpoints are built in memory.
     """
 
-    sees_dense: ClassVar[bool] = True
+    _vector_kind: VectorKind = "dense vectors"
     absent_vote: bool = False
     """Whether the stored vectors of nodes that are absent from a round are filtered and aggregated too."""
 
@@ -215,7 +216,7 @@ def as_sent(round_: Round, vectors: Mapping[int, Tensor]) -> Round:
         if node in sent:
             updates.append(replace(sent[node], payloads=payloads, reported_norm=None))
         else:
-            updates.append(Update(Message(RecordDict(), node, "train"), node, payloads, {}, None, {}))
+            updates.append(Update(None, node, payloads, {}, None, {}))
     spans = [replace(span, compressor=dense) for span in round_.spans]
     return replace(round_, spans=spans, updates=updates, known_norms={})
 

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Literal
 
 from flwr.app import ArrayRecord
+from torch import Tensor
 
+from flwr_robustcomp import wire
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Filter
+from flwr_robustcomp.strategies.core.post_processing import PostProcessor
 from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.defence.context import RootUpdate
 from flwr_robustcomp.strategies.defence.filter_chain import root_filters
-
-if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.root.reference import RootReference
+from flwr_robustcomp.strategies.root.reference import RootReference, asked
+from flwr_robustcomp.strategies.root.training import trained_update
 
 __all__ = ["RootFunction", "TrustedRoot", "checked_root"]
 
@@ -104,9 +107,20 @@ class TrustedRoot:
 
     def asked(self, round_: Round, filters: Sequence[Filter], longest: float) -> RootReference:
         """Train on the clean dataset if the ``filters`` need it; raise `ConfigurationError` if that fails."""
-        from flwr_robustcomp.strategies.root.reference import asked  # noqa: PLC0415 - not without a root
-
         return asked(self, round_, filters, longest)
+
+    def update_from(self, round_: Round, model: Mapping[str, Tensor]) -> RootUpdate:
+        """Train from a model, and return the update and the result; raise `ConfigurationError` if that fails."""
+        return self._update(round_, wire.to_arrays(model))
+
+    def update_after(self, round_: Round, stepped: Iterable[tuple[str, Tensor]], trim: int) -> RootUpdate | None:
+        """Do the same from the model that a server would make of the ``stepped`` arrays; None if that is not finite."""
+        buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
+        candidate = PostProcessor(round_, round_.model, trim)(stepped, buffers)
+        return None if candidate is None else self._update(round_, candidate.arrays)
+
+    def _update(self, round_: Round, arrays: ArrayRecord) -> RootUpdate:
+        return trained_update(self, replace(round_, model=wire.shared_tensors(arrays)), arrays)
 
 
 def checked_root(

@@ -9,30 +9,36 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar, NamedTuple, cast
 
 import numpy as np
-from flwr.app import ArrayRecord, RecordDict
 from torch import Tensor
 
-from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.construction import replaced
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.similarity import EarlyMean
 from flwr_robustcomp.filters.weights import Weights
 from flwr_robustcomp.strategies.core.filtering import LONGEST
 from flwr_robustcomp.strategies.core.next_model import stepped
-from flwr_robustcomp.strategies.core.post_processing import NextModel, PostProcessor
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.context import Root, RunContext
 from flwr_robustcomp.strategies.defence.length_screen import without_overflows
+from flwr_robustcomp.strategies.defence.log import LOG
+from flwr_robustcomp.strategies.defence.measurements import Measurements, Symptom
 from flwr_robustcomp.strategies.defence.notes import OutsideScores
 from flwr_robustcomp.strategies.defence.sizes import counted_sizes
-from flwr_robustcomp.strategies.defence.stage import Stage, StepCorrection, ids_from_bytes, ids_to_bytes, tuned
+from flwr_robustcomp.strategies.defence.stage import (
+    Arrays,
+    Stage,
+    StepCorrection,
+    SteppedModel,
+    ids_from_bytes,
+    ids_to_bytes,
+    tuned,
+)
 from flwr_robustcomp.strategies.defence.summation import clipped_sum
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
 from flwr_robustcomp.strategies.root.judge import Judge
 from flwr_robustcomp.strategies.root.statistics import Model, moved_statistics, renewal_rates
@@ -48,9 +54,6 @@ from flwr_robustcomp.strategies.root.testimony import (
     middle_third,
     upper_tercile,
 )
-from flwr_robustcomp.strategies.root.training import trained_update
-from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
-from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["RootVerdict", "RootWitness"]
 
@@ -145,7 +148,7 @@ class RootWitness(Stage):
     most: float = tuned(15.0, least=1)
     probe: float = tuned(0.75, least=0, most=1)
     judge: Judge = field(default_factory=Judge, repr=False)
-    root: TrustedRoot | None = field(default=None, repr=False)  # `for_chain` sets this
+    root: Root | None = field(default=None, repr=False)  # `for_chain` sets this
     limits: tuple[Stage, ...] = field(default=(), repr=False)  # and these: the later stages that limit the candidate
 
     name: ClassVar[str] = "root-witness"
@@ -156,10 +159,14 @@ class RootWitness(Stage):
         super().__post_init__()
         require(isinstance(self.judge, Judge), f"judge of {self.name!r}", self.judge, "a Judge")
 
+    @property
+    def _root(self) -> Root:
+        return cast("Root", self.root)
+
     def for_chain(self, chain: Sequence[Stage], context: RunContext) -> Stage:
         """Return the stage with the run's root, and with the chain's limits for its candidate."""
         limits = tuple(stage for stage in chain if stage.is_limit)
-        return replaced(self, root=cast("TrustedRoot", context.root), limits=limits)
+        return replaced(self, root=context.root, limits=limits)
 
     @np.errstate(over="ignore")  # a ratio of hostile norms may be infinite, and is then clipped
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
@@ -172,7 +179,8 @@ class RootWitness(Stage):
 
         # 1. The root trains from the model.
         try:
-            direction, root_norm, trained = self._direction(round_, wire.to_arrays(round_.model))
+            direction, trained = self._root.update_from(round_, round_.model)
+            direction, root_norm = _normalised(direction)
         except ConfigurationError as error:
             only_exclusions = before._replace(doubt=np.floor(before.doubt))
             return self._apply_weights(survivors, only_exclusions).with_note(RootVerdict(failure=str(error))), state
@@ -234,18 +242,6 @@ class RootWitness(Stage):
         """Return factors on the cosines, or a majority could stall the run with very short updates that point the right way."""
         return np.asarray(np.minimum(1, self.ordinary * norms / usual_norm))
 
-    def _direction(self, round_: Round, arrays: ArrayRecord) -> tuple[Tensor, float, Model]:
-        """Let the root train from a model; return its update at unit length, that update's norm, and the trained model."""
-        update, trained = self._train(round_, arrays)
-        norm = vector_norm(update, 2)
-        if not norm:
-            raise ConfigurationError("the root returned the model unchanged")
-        require(norm <= LONGEST, "norm of the root's update", norm, "finite")
-        return update.div_(norm), norm, trained
-
-    def _train(self, round_: Round, arrays: ArrayRecord) -> tuple[Tensor, Model]:
-        return trained_update(cast("TrustedRoot", self.root), replace(round_, model=wire.shared_tensors(arrays)), arrays)
-
     def _at_candidate(self, survivors: Survivors, planned: Survivors, server_rate: float) -> Matrix | None:
         """Return the cosines on the way of the ``planned`` step; None if its length is unknown, or the root fails there."""
         round_ = survivors.round_
@@ -257,15 +253,14 @@ class RootWitness(Stage):
         # Momentum and Adam make a step longer only in flat directions. Along the mean, such a length would overshoot.
         rate = min(server_rate, max(1.0, context.step_size))
         for limit in self.limits:
-            planned, _ = limit(planned, limit.load(RecordDict()))
+            planned, _ = limit(planned, limit.load({}))
         arrays = stepped(round_.model, round_.layout, round_.spans, clipped_sum(planned).total, self.probe * rate)
         del planned
-        buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
-        candidate = PostProcessor(round_, round_.model, survivors.expected(self.trim))(arrays, buffers)
-        if candidate is None:
-            return None
         try:
-            direction, _, _ = self._direction(round_, candidate.arrays)
+            at_candidate = self._root.update_after(round_, arrays, survivors.expected(self.trim))
+            if at_candidate is None:
+                return None
+            direction, _ = _normalised(at_candidate[0])
             return cosines_with(survivors, direction)
         except ConfigurationError as error:
             LOG.warning("\t> round %d: the planned step goes unchecked: %s", round_.number, error)
@@ -332,12 +327,18 @@ class RootWitness(Stage):
         """Return the root's buffers within the nodes' middle third, if the root was heard."""
         return (survivors.note(RootVerdict) or RootVerdict()).buffers
 
-    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, measurements: Measurements) -> Outcome:
         """Report the nodes' weights and any fault of the root."""
         verdict = survivors.note(RootVerdict)
         if verdict is None:
             return outcome
-        evidence.hear_root(verdict.cosines, verdict.failure, opposed=verdict.opposed)
+        measurements.heard_root = True
+        if measurements.agreement:  # the excluded nodes are judged by their cosines with the root
+            measurements.agreement = {**verdict.cosines, **measurements.agreement}
+        if verdict.failure is not None:
+            measurements.root_symptom = Symptom("root fails", detail=printable(verdict.failure, 400))
+        elif verdict.opposed:
+            measurements.root_symptom = Symptom("root opposed")
         sizes = counted_sizes(survivors)
         credited = dict.fromkeys(sizes, 0.0) | survivors.by_node(survivors.credited_sizes)
         return replace(outcome, sizes=sizes, credited_sizes=credited, threshold=None)
@@ -351,19 +352,19 @@ class RootWitness(Stage):
         return functools.partial(self.after_step, survivors.round_, verdict, aggregate_norm)
 
     def after_step(
-        self, round_: Round, verdict: RootVerdict, aggregate_norm: float, model: NextModel, state: _State
-    ) -> tuple[NextModel, _State]:
-        """Note how far the strategy has followed the aggregate, and move the statistics along with the weights."""
+        self, round_: Round, verdict: RootVerdict, aggregate_norm: float, model: SteppedModel, state: _State
+    ) -> tuple[Model, _State]:
+        """Note how far the strategy has followed the aggregate, and return the statistics, moved along with the weights."""
         if model.step and aggregate_norm and math.isfinite(model.step / aggregate_norm):
             state = state._replace(server_rate=model.step / aggregate_norm)
         if not model.step or not verdict.statistics:
-            return model, state
+            return {}, state
 
         def train(given: Model) -> Model:
-            return self._train(round_, wire.to_arrays(given))[1]
+            return self._root.update_from(round_, given)[1]
 
         names = [*verdict.statistics]
-        new = wire.shared_tensors(model.arrays)
+        new = model.arrays
         try:
             if len(state.renewal) != len(names):
                 state = state._replace(renewal=np.zeros(len(names)))  # so that a probe that fails is not repeated
@@ -371,31 +372,28 @@ class RootWitness(Stage):
             trained = train(new) if state.renewal.any() else {}
         except ConfigurationError as error:
             LOG.warning("\t> round %d: the running statistics go uncorrected: %s", round_.number, error)
-            return model, state
+            return {}, state
         moved = {
             name: moved_statistics(rate, (round_.model[name], verdict.statistics[name]), (new[name], trained[name]))
             for name, rate in zip(names, state.renewal.tolist(), strict=True)
             if rate
         }
-        corrected = wire.for_app(wire.to_arrays(moved), round_.layout.app_dtypes)
-        return replace(model, arrays=ArrayRecord({**model.arrays, **corrected})), state
+        return moved, state
 
-    def save(self, state: _State) -> RecordDict:
+    def save(self, state: _State) -> Arrays:
         """Serialise the nodes' records and the measurements of the root for a checkpoint."""
         trust = state.trust
-        return super().save(
-            {
-                "nodes": ids_to_bytes(trust.nodes),
-                "records": np.reshape([*trust.nodes.values()], (-1, len(Records._fields))),
-                "agreement": [trust.agreement.value],
-                "scalars": [*trust.agreement[1:], trust.noise, trust.alert, state.server_rate],
-                "renewal": state.renewal,
-            }
-        )
+        return {
+            "nodes": ids_to_bytes(trust.nodes),
+            "records": np.reshape([*trust.nodes.values()], (-1, len(Records._fields))),
+            "agreement": [trust.agreement.value],
+            "scalars": [*trust.agreement[1:], trust.noise, trust.alert, state.server_rate],
+            "renewal": state.renewal,
+        }
 
-    def load(self, records: RecordDict) -> _State:
+    def load(self, arrays: Arrays) -> _State:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        state = super().load(records)
+        state = super().load(arrays)
         if not state:
             return _State()
         count = np.size(state.get("nodes")) // _ID_BYTES
@@ -411,6 +409,15 @@ class RootWitness(Stage):
         weight, rounds, noise, alert, server_rate = state["scalars"].tolist()
         agreement = EarlyMean(float(state["agreement"][0]), weight, rounds)
         return _State(Trust(nodes, agreement, noise, alert), server_rate, state["renewal"])
+
+
+def _normalised(update: Tensor) -> tuple[Tensor, float]:
+    """Scale the root's update to unit length, in place; return it with its former norm."""
+    norm = vector_norm(update, 2)
+    if not norm:
+        raise ConfigurationError("the root returned the model unchanged")
+    require(norm <= LONGEST, "norm of the root's update", norm, "finite")
+    return update.div_(norm), norm
 
 
 def _unless_trusted(survivors: Survivors, factors: Matrix) -> dict[int, float]:

@@ -16,7 +16,7 @@ from flwr_robustcomp.strategies.defence.default import STAGES
 from tests.releases.aggregators import SHAPES, updates
 from tests.releases.varied_aggregators import OPTIONS, Labelled, step
 
-CASES = {name: options for name, options in OPTIONS.items() if name != "earlier"} | {
+CASES = {name: options for name, options in OPTIONS.items() if name not in ("earlier", "opposition")} | {
     "strict": {"strict": True},
 }
 

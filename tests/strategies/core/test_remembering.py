@@ -18,7 +18,7 @@ from flwr_robustcomp.filters import Filter, Matrix, OverTime, Spectral, Vectors
 from flwr_robustcomp.strategies import Momentum, RobustCompressed
 from flwr_robustcomp.strategies.core import memory as remembering
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.defence.update import Update
 from flwr_robustcomp.wire import to_arrays as record_of
 from tests.support.rounds import MODEL, SAMPLING, answers, ask, q, updates
 
@@ -90,7 +90,7 @@ def test_rotations_that_differ_from_round_to_round_add_up_in_the_basis_of_the_mo
 
 
 def test_a_large_model_is_sketched_by_one_map_in_all_rounds(monkeypatch: pytest.MonkeyPatch, seen: list[Matrix]) -> None:
-    monkeypatch.setattr(remembering, "_SIZE", 5)
+    monkeypatch.setattr(remembering, "SKETCH_SIZE", 5)
     strategy, xs = _strategy(Identity(), seed=3), updates(M)
     for _ in range(3):
         _play(strategy, xs, Identity())

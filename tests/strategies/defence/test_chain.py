@@ -1,17 +1,18 @@
-"""A strategy's attributes are those of its `Defence`, which is a value."""
+"""A `Defence` is a value that follows its strategy's attributes."""
 
 import copy
-import inspect
 from unittest import mock
 
 import numpy as np
 import pytest
+from flwr.app import RecordDict
 
 from flwr_robustcomp import Aggregator, ConfigurationError, Identity, RobustCompressed
 from flwr_robustcomp.stages import NormLimit, Stage
 from flwr_robustcomp.strategies import SkippedRound
-from flwr_robustcomp.strategies.defence.chain import Defence
+from flwr_robustcomp.strategies.defence.choice import StageChoice
 from flwr_robustcomp.strategies.defence.default import STAGES
+from flwr_robustcomp.strategies.defence.stage import SteppedModel
 from tests.support.defended_runs import D, Run
 
 
@@ -47,22 +48,12 @@ def test_a_users_test_can_patch_an_attribute(name, value):
     assert strategy._defence == chain
 
 
-def test_the_defence_is_made_anew_only_after_a_change():
-    strategy = RobustCompressed(compressor=Identity())
-    first = strategy._defence
-    assert strategy._defence is first
-    strategy.trim = 1
-    second = strategy._defence
-    assert second is not first
-    assert strategy._defence is second
-
-
 def test_each_stage_is_registered_under_its_name():
     assert [cls.name for cls in STAGES.values()] == list(STAGES)
 
 
 class Counting(Stage):
-    """Counts its rounds and corrections, and marks the evidence."""
+    """Counts its rounds and corrections, and marks the measurements."""
 
     name = "counting"
 
@@ -70,29 +61,39 @@ class Counting(Stage):
         return survivors, {"count": state.get("count", 0) + 1}
 
     def step_correction(self, survivors):
-        return lambda model, state: (model, {"count": state["count"] + 10})
+        return lambda model, state: ({}, {"count": state["count"] + 10})
 
-    def add_to_report(self, round_, survivors, outcome, evidence):
-        evidence.hear_root({}, "no examples", opposed=False)
+    def add_to_report(self, round_, survivors, outcome, measurements):
+        measurements.excused.add(7)
         return outcome
 
 
-def test_a_round_and_its_correction_change_none_of_their_arguments(monkeypatch):
-    calls = []
-    run = Defence.run
+def test_a_round_and_its_correction_change_none_of_their_arguments():
+    rounds = []
 
-    def recording(self, round_, context, states, moments, evidence):
-        result = run(self, round_, context, states, moments, evidence)
-        calls.append((states, evidence, result))
-        return result
+    class Watched(RobustCompressed):
+        def aggregate(self, round_, state):
+            rounds.append(round_)
+            return super().aggregate(round_, state)
 
-    monkeypatch.setattr(Defence, "run", recording)
-    Aggregator(1, filters=[Counting()])(np.eye(5))
-    ((states, evidence, result),) = calls
-    assert (states, evidence.heard_root, evidence.symptoms) == ({}, False, {})
-    assert result.evidence.heard_root and result.evidence.symptoms
-    _, corrected_states = result.correct(None, result.states)
+    run = Run()
+    run.strategy = Watched(**run.options)
+    run.play(np.eye(5, D))
+
+    states = {}
+    result = StageChoice.of([Counting()], None, trim=1).defence(trim=1, seed=0).run(rounds[0], states)
+    assert states == {} and result.measurements.excused == {7}
+    _, corrected_states = result.correct(SteppedModel({}, None), result.states)
     assert (result.states["counting"], corrected_states["counting"]) == ({"count": 1}, {"count": 11})
+
+
+def test_a_stage_that_saves_flowers_records_is_told_to_return_arrays():
+    class Former(Counting):
+        def save(self, state):
+            return RecordDict()
+
+    with pytest.raises(ConfigurationError, match="dict of arrays"):
+        Aggregator(1, filters=[Former()]).state_dict()
 
 
 def test_the_strategy_keeps_the_states_of_the_correction():
@@ -107,21 +108,3 @@ def test_the_states_of_a_skipped_round_count(error, monkeypatch):
     aggregate = Aggregator(1, filters=[Counting(), NormLimit()])
     assert not aggregate(np.eye(5)).any()
     assert aggregate._states["counting"] == {"count": 1}
-
-
-def test_two_calls_lie_between_aggregate_and_a_built_in_stage(monkeypatch):
-    callers = []
-
-    def tracing(self, survivors, state):
-        callers.extend(frame.function for frame in inspect.stack(0)[1:4])
-        return survivors, state
-
-    class Overriding(RobustCompressed):
-        def aggregate(self, round_, state):
-            return super().aggregate(round_, state)
-
-    monkeypatch.setattr(NormLimit, "__call__", tracing)
-    run = Run()
-    run.strategy = Overriding(**run.options)
-    run.play(np.eye(5, D))
-    assert callers == ["run", "defend", "aggregate"]

@@ -16,6 +16,7 @@ from flwr_robustcomp.strategies import Stage, default_defence
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.defence.stages import inputs
 from flwr_robustcomp.strategies.defence.stages.inputs import InputScreen
+from flwr_robustcomp.wire.plain import from_plain
 from tests.support.defended_runs import Run
 
 SHAPE = (40, 50)
@@ -180,7 +181,7 @@ def test_the_state_is_bounded_and_forgets_named_nodes_last(monkeypatch):
     aggregate = Aggregator(1, shapes=[SHAPE], strict=True, seed=0)
     for round_, nodes in enumerate(["abcdX"] * 3 + ["efghi", "jklmn"]):
         sample(aggregate, round_, nodes, {"X"}.intersection(nodes))
-    assert aggregate._defence.save(aggregate._states)[RECORD]["profiles"].shape == (7, SHAPE[1])
+    assert from_plain(aggregate.state_dict()["states"])[RECORD]["profiles"].shape == (7, SHAPE[1])
     assert sample(aggregate, 9, "jklmX", "") == "X"
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from flwr_robustcomp import Arraywise, Checkpointed, ConfigurationError, QuorumError, RobustCompressed
+from flwr_robustcomp import Aggregator, Arraywise, Checkpointed, ConfigurationError, QuorumError, RobustCompressed
 from flwr_robustcomp.strategies import SkippedRound, Stage, default_defence
 from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
@@ -133,8 +133,16 @@ def test_the_contract_check_refuses_a_stage_that_needs_a_root():
 
 
 def test_a_state_by_node_id_is_told_to_use_strings():
+    class ByNode(Stage):
+        name = "by-node"
+
+        def __call__(self, survivors, state):
+            return survivors, {7: np.zeros(2)}
+
+    aggregate = Aggregator(1, filters=[ByNode()])
+    aggregate(np.eye(5))
     with pytest.raises(ConfigurationError, match=r"str\(node\)"):
-        Thaw().save({7: np.zeros(2)})
+        aggregate.state_dict()
 
 
 class Silencing(Stage):

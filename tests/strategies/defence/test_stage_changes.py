@@ -10,9 +10,9 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import Aggregator, Arraywise, Checkpointed, ConfigurationError, RobustCompressed, TopK, configured_strategy
 from flwr_robustcomp import stages as public
 from flwr_robustcomp.stages import Comparison, NormLimit, Reputation, default_defence
+from flwr_robustcomp.strategies.core.round import Conditions
 from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
-from flwr_robustcomp.strategies.round_plan import RoundPlan
 from tests.support.federation import Federation, noise, values
 from tests.support.own_stage import MODEL, Thaw, fit
 
@@ -188,7 +188,7 @@ def test_the_norm_bound_holds_without_any_one_stage(removed):
     rng = np.random.default_rng(0)
     for factor in (1.4, 4.9, -4.9, 90.0):
         aggregate = Aggregator(trim=2, momentum=True, stages={removed: False}, seed=0)
-        bound = aggregate._defence.norm_bound(RoundPlan(), 7)
+        bound = aggregate._defence.norm_bound(7, Conditions())
         for _ in range(3):
             updates = 1 + 0.01 * rng.normal(size=(7, 50))
             updates[:2] *= factor

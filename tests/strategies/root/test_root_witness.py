@@ -12,7 +12,7 @@ from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed
 from flwr_robustcomp.observers.records.findings import finding_rows
 from flwr_robustcomp.observers.records.round_record import deployed_record
 from flwr_robustcomp.observers.records.schema import RoundLine
-from flwr_robustcomp.strategies.finding import ROOT
+from flwr_robustcomp.strategies.defence.log import ROOT
 from flwr_robustcomp.strategies.root import testimony
 from flwr_robustcomp.strategies.root.judge import Judge, MajoritySigns
 from flwr_robustcomp.strategies.root.statistics import moved_statistics, renewal_rates

@@ -8,27 +8,27 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 import numpy as np
-import numpy.typing as npt
-from flwr.app import Array, ArrayRecord, RecordDict
 
-from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.ops.columns import RUN
+from flwr_robustcomp.compressors.packing.packing import Span
+from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.similarity import AGREEING, Cosines, EarlyMean
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN
+from flwr_robustcomp.strategies.defence.log import Notice
+from flwr_robustcomp.strategies.defence.measurements import Measurements
 from flwr_robustcomp.strategies.defence.notes import Directions
-from flwr_robustcomp.strategies.defence.stage import Notice, Stage, ids_from_bytes, ids_to_bytes, tuned
+from flwr_robustcomp.strategies.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.defence.witnesses import MOST_ENTRIES, MOST_WITNESSES, Witnesses
-from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 
-__all__ = ["Comparison"]
+__all__ = ["Comparison", "StoredUpdates"]
 
 _ADJUSTING = 0.2
 """An update below this share of the model's norm only adjusts it."""
@@ -46,11 +46,18 @@ _CANCELLING = (
 )
 
 
-@dataclass(frozen=True)
-class _Stored:
-    """`PackedUpdates` as a checkpoint holds them. Parsing them takes the model's layout, which comes with the next round."""
+class StoredUpdates(Protocol):
+    """Packed updates in a checkpoint. Parsing them takes the model's layout, which comes with the next round."""
 
-    arrays: Sequence[Array]  # by node, then by span
+    def __len__(self) -> int:
+        """Return the number of payloads of all updates together."""
+
+    def read(self, spans: Sequence[Span]) -> list[list[Payload]]:
+        """Return each update's payloads, or raise `WireError`."""
+
+
+class _Stored(NamedTuple):
+    packed: StoredUpdates
     factors: Matrix
 
 
@@ -201,17 +208,17 @@ class Comparison(Stage):
             return ()
         return [Notice("cancelling", _CANCELLING, logging.INFO)]
 
-    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, measurements: Measurements) -> Outcome:
         """Give the findings each node's mean cosine with the witnesses."""
         directions = survivors.directions
         if directions is not None:
             support = np.tanh(directions.cosines.support).tolist()
-            evidence.agreement = dict(zip(directions.nodes, support, strict=True))
+            measurements.agreement = dict(zip(directions.nodes, support, strict=True))
         return outcome
 
-    def save(self, state: _Memory) -> RecordDict:
-        """Serialise what the run has shown so far, and the last round's updates in their wire format."""
-        arrays: dict[str, npt.ArrayLike] = {
+    def save(self, state: _Memory) -> Arrays:
+        """Serialise what the run has shown so far, and the last round's updates, which stay packed."""
+        arrays: dict[str, Any] = {
             "spread": state.spread,
             "agreements": np.array(state.agreements, float),
             "known": ids_to_bytes(sorted(state.known)),
@@ -221,21 +228,20 @@ class Comparison(Stage):
         }
         last = state.last
         if last is None:
-            return super().save(arrays)
+            return arrays
         arrays |= {
             "round": last.number,
             "nodes": ids_to_bytes(last.nodes),
             "factors": last.updates.factors,
             "conformity": last.conformity,
             "lead": last.lead,
+            "updates": last.updates.packed if isinstance(last.updates, _Stored) else last.updates,
         }
-        records = super().save(arrays)
-        records[f"{self.record}.updates"] = ArrayRecord({str(i): array for i, array in enumerate(_wire_arrays(last.updates))})
-        return records
+        return arrays
 
-    def load(self, records: RecordDict) -> _Memory:
+    def load(self, arrays: Arrays) -> _Memory:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        arrays = super().load(records)
+        arrays = dict(arrays)
         if not arrays:
             return _Memory()
         state = _Memory(
@@ -246,7 +252,7 @@ class Comparison(Stage):
             consistency=EarlyMean(*self._take(arrays, "consistency", (3,))),
             settled=bool(self._take(arrays, "settled", ())),
         )
-        packed = records.array_records.get(f"{self.record}.updates")
+        packed = arrays.pop("updates", None)
         if packed is None:
             self.finite(arrays)
             return state
@@ -263,13 +269,13 @@ class Comparison(Stage):
         ids = self._take(arrays, name, (np.size(arrays.get(name, ())) // 8, 8))
         return frozenset(ids_from_bytes(np.array(ids)))
 
-    def _load_last(self, arrays: dict[str, Any], packed: ArrayRecord) -> _LastRound:
+    def _load_last(self, arrays: dict[str, Any], packed: StoredUpdates) -> _LastRound:
         require(bool(arrays), f"state of {self.name!r}", [], "the round, nodes and factors of its updates")
         m = max(1, np.size(arrays.get("conformity", ())))
         width = np.size(arrays.get("factors", ())) // m
         self.finite(arrays, round=(), nodes=(m, 8), factors=(m, width), conformity=(m,), lead=(m,))
         require(len(packed) in (m, m * width), f"updates of {self.name!r}", len(packed), f"those of {m} nodes")
-        updates = _Stored([*packed.values()], arrays["factors"])
+        updates = _Stored(packed, arrays["factors"])
         return _LastRound(int(arrays["round"]), ids_from_bytes(arrays["nodes"]), updates, arrays["conformity"], arrays["lead"])
 
 
@@ -325,19 +331,10 @@ def _comparable(last: _LastRound, round_: Round) -> PackedUpdates | None:
             return None
         return updates
     spans = round_.packing.spans(round_.layout, last.number, reading=True)
-    if len(updates.arrays) != len(last.nodes) * len(spans) or updates.factors.shape[1] != len(round_.layout.shapes):
+    if len(updates.packed) != len(last.nodes) * len(spans) or updates.factors.shape[1] != len(round_.layout.shapes):
         return None
-    readers = [wire.PackedReader(span.compressor, span.shape, span.dtype) for span in spans]
-    arrays = iter(updates.arrays)
     try:
-        payloads = [[reader.read(next(arrays)) for reader in readers] for _ in last.nodes]
+        payloads = updates.packed.read(spans)
     except WireError:
         return None
     return PackedUpdates(round_.layout, spans, payloads, updates.factors)
-
-
-def _wire_arrays(updates: PackedUpdates | _Stored) -> Sequence[Array]:
-    if isinstance(updates, _Stored):
-        return updates.arrays
-    compressors = [span.compressor for span in updates.spans]
-    return [array for payloads in updates.payloads for array in map(wire.pack, payloads, compressors)]

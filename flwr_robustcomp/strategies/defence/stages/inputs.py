@@ -9,17 +9,17 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 import numpy as np
-from flwr.app import RecordDict
 
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.input_profiles import ROWS, Profiles, has_inputs_first, input_profiles, novelty, watched_arrays
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.stage import Notice, Stage, ids_from_bytes, ids_to_bytes, tuned
+from flwr_robustcomp.strategies.defence.log import Notice
+from flwr_robustcomp.strategies.defence.measurements import OTHER_INPUTS, Measurements, Symptom
+from flwr_robustcomp.strategies.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.defence.witnesses import unit_updates
-from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS, Evidence, Symptom
 
 __all__ = ["InputScreen", "watched_in"]
 
@@ -148,12 +148,13 @@ class InputScreen(Stage):
         peaks = {node: suspicion.peak for node, suspicion in state.suspicions.items() if suspicion.named}
         return sorted(peaks, key=lambda node: -peaks[node])
 
-    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, measurements: Measurements) -> Outcome:
         """Give the findings the named nodes, and excuse the drops, which take weaker evidence than a finding needs."""
         named = survivors.note(_Named)
-        evidence.from_stages = {**(evidence.from_stages or {}), **({} if named is None else named.symptoms)}
+        if named is not None:
+            measurements.symptoms |= named.symptoms
         dropped = [node for node, verdict in outcome.filtered.items() if verdict.filter == self.name]
-        evidence.excused = {*evidence.excused, *dropped}
+        measurements.excused.update(dropped)
         return outcome
 
     def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
@@ -226,16 +227,16 @@ class InputScreen(Stage):
         """The name of the checkpoint record."""
         return "robustcomp.stage.inputs"
 
-    def save(self, state: _State) -> RecordDict:
+    def save(self, state: _State) -> Arrays:
         """Serialise the profiles and suspicions for a checkpoint."""
         if not state.suspicions:
-            return RecordDict()
+            return {}
         by_node = {"profiles": [*state.profiles.values()], "suspicions": [*state.suspicions.values()]}
-        return super().save({"looked": state.looked, "arrays": state.arrays, "nodes": ids_to_bytes(state.profiles), **by_node})
+        return {"looked": state.looked, "arrays": state.arrays, "nodes": ids_to_bytes(state.profiles), **by_node}
 
-    def load(self, records: RecordDict) -> _State:
+    def load(self, arrays: Arrays) -> _State:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        state = super().load(records)
+        state = super().load(arrays)
         if not state:
             return _State()
         m = max(1, np.size(state.get("nodes")) // 8)

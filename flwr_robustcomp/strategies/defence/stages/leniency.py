@@ -10,15 +10,16 @@ from itertools import compress
 from typing import Any, ClassVar
 
 import numpy as np
-from flwr.app import RecordDict
 from torch import Tensor
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.similarity import AGREEING
 from flwr_robustcomp.strategies.core.next_model import new_buffers
 from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.context import Excuse
+from flwr_robustcomp.strategies.defence.log import Notice
 from flwr_robustcomp.strategies.defence.notes import Directions, RelaxedLimits
-from flwr_robustcomp.strategies.defence.stage import Excuse, Notice, Stage, tuned
+from flwr_robustcomp.strategies.defence.stage import Arrays, Stage, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
 __all__ = ["IdleDiscount", "Leniency"]
@@ -107,9 +108,9 @@ class Leniency(Stage):
             state = {**state, "admits": np.array(float(is_lenient))}
         return survivors, state
 
-    def load(self, records: RecordDict) -> Any:
+    def load(self, arrays: Arrays) -> Any:
         """Load and validate the state."""
-        state = super().load(records)
+        state = super().load(arrays)
         self.finite({name: state[name] for name in ("admits",) if name in state}, admits=())
         return state
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
 import numpy as np
-from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.by_array import Clipping
 from flwr_robustcomp.compressors.packing.exact import is_small_model
@@ -20,7 +19,7 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN, overlong
 from flwr_robustcomp.strategies.defence.notes import OwnArrays, RelaxedLimits
-from flwr_robustcomp.strategies.defence.stage import Stage, tuned
+from flwr_robustcomp.strategies.defence.stage import Arrays, Stage, tuned
 from flwr_robustcomp.strategies.defence.summation import clip_arrays
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
@@ -88,9 +87,9 @@ class NormLimit(Stage):
         """Return at most 1, since the radius is at most an honest norm. That does not cover sizes that the operator sets."""
         return min(bound, 1.0)
 
-    def load(self, records: RecordDict) -> Any:
+    def load(self, arrays: Arrays) -> Any:
         """Load and validate the last radius."""
-        return self.finite(super().load(records), radius=())
+        return self.finite(super().load(arrays), radius=())
 
 
 @dataclass(frozen=True)
@@ -152,9 +151,9 @@ class ArrayLimit(Stage):
         own_arrays = OwnArrays(frozenset(np.flatnonzero(own_norms).tolist()))
         return survivors.with_note(own_arrays), {"radii": radii}
 
-    def load(self, records: RecordDict) -> Any:
+    def load(self, arrays: Arrays) -> Any:
         """Load and validate the last radii."""
-        state = super().load(records)
+        state = super().load(arrays)
         return self.finite(state, radii=(np.size(state.get("radii")),))
 
 
@@ -181,9 +180,9 @@ class ArrayClipping(Stage):
         survivors, radii = clip_arrays(survivors, radii, state.get("radii"), self)
         return survivors, {"radii": radii}
 
-    def load(self, records: RecordDict) -> Any:
+    def load(self, arrays: Arrays) -> Any:
         """Load and validate the clipping radii from a checkpoint."""
-        state = super().load(records)
+        state = super().load(arrays)
         return self.checked(state, radii=(np.size(state.get("radii")),))
 
 

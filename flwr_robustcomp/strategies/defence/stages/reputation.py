@@ -8,13 +8,12 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 import numpy as np
-from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.similarity import Cosines
 from flwr_robustcomp.strategies.defence.notes import OutsideScores, RelaxedLimits
-from flwr_robustcomp.strategies.defence.stage import Stage, ids_from_bytes, ids_to_bytes, tuned
+from flwr_robustcomp.strategies.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
 __all__ = ["Reputation"]
@@ -147,15 +146,15 @@ class Reputation(Stage):
             state[node] = _Scores(self.memory * past.total + counted, self.memory**2 * past.variance + 1)
         return state
 
-    def save(self, state: Mapping[int, _Scores]) -> RecordDict:
+    def save(self, state: Mapping[int, _Scores]) -> Arrays:
         """Serialise the nodes' scores for a checkpoint."""
         if not state:
-            return RecordDict()
-        return super().save({"nodes": ids_to_bytes(state), "scores": list(state.values())})
+            return {}
+        return {"nodes": ids_to_bytes(state), "scores": list(state.values())}
 
-    def load(self, records: RecordDict) -> Mapping[int, _Scores]:
+    def load(self, arrays: Arrays) -> Mapping[int, _Scores]:
         """Load and validate the nodes' scores."""
-        state = super().load(records)
+        state = super().load(arrays)
         if not state:
             return {}
         count = np.size(state.get("scores")) // 2

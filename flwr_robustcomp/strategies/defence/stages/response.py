@@ -10,7 +10,6 @@ from typing import ClassVar, NamedTuple, Self
 
 import numpy as np
 import numpy.typing as npt
-from flwr.app import RecordDict
 from torch import Tensor
 
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
@@ -20,11 +19,11 @@ from flwr_robustcomp.filters.similarity import robust_deviation
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, draw_blocks
 from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.measurements import CLIMBS, Measurements, Symptom
 from flwr_robustcomp.strategies.defence.notes import ExcusedDrops, OutsideScores
-from flwr_robustcomp.strategies.defence.stage import Stage, ids_from_bytes, ids_to_bytes, tuned
+from flwr_robustcomp.strategies.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.monitoring.symptoms import CLIMBS, Evidence, Symptom
-from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.defence.update import Update
 
 __all__ = ["Response"]
 
@@ -290,23 +289,21 @@ class Response(Stage):
         excused = excused.including(debts.keys() - proven)
         return survivors.weighted(dict.fromkeys(debts, 0.0), self.name).with_note(excused)
 
-    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, measurements: Measurements) -> Outcome:
         """Give the findings the dropped nodes."""
         dropped = {node for node, verdict in outcome.filtered.items() if verdict.filter == self.name}
-        symptoms = dict.fromkeys(dropped.difference(evidence.excused), Symptom(CLIMBS))
-        evidence.from_stages = {**(evidence.from_stages or {}), **symptoms}
+        measurements.symptoms |= dict.fromkeys(dropped - measurements.excused, Symptom(CLIMBS))
         return outcome
 
-    def save(self, state: _State | None) -> RecordDict:
+    def save(self, state: _State | None) -> Arrays:
         """Serialise the sample and the nodes' means for a checkpoint."""
         if state is None:
-            return RecordDict()
+            return {}
         pasts = state.pasts._asdict() | {"nodes": ids_to_bytes(state.pasts.nodes.tolist())}
-        return super().save({"round": state.round_, "deviation": state.deviation, **state.sample._asdict(), **pasts})
+        return {"round": state.round_, "deviation": state.deviation, **state.sample._asdict(), **pasts}
 
-    def load(self, records: RecordDict) -> _State | None:
+    def load(self, arrays: Arrays) -> _State | None:
         """Load and validate the state from a checkpoint; return None if there is none."""
-        arrays = super().load(records)
         if not arrays:
             return None
         m = np.size(arrays.get("replies"))

@@ -5,16 +5,14 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import compress
 from typing import ClassVar, NamedTuple
 
 import numpy as np
 import torch
-from flwr.app import ArrayRecord, RecordDict
 from torch import Tensor
 
-from flwr_robustcomp import wire
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.triggers import (
@@ -30,13 +28,21 @@ from flwr_robustcomp.filters.triggers import (
 )
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.dense_layer import DenseLayer
-from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
+from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.exclusions import Exclusions
-from flwr_robustcomp.strategies.defence.stage import Notice, Stage, StepCorrection, ids_from_bytes, ids_to_bytes, tuned
+from flwr_robustcomp.strategies.defence.log import Notice, listed, node_label
+from flwr_robustcomp.strategies.defence.measurements import TRIGGER, Measurements, Symptom
+from flwr_robustcomp.strategies.defence.stage import (
+    Arrays,
+    Stage,
+    StepCorrection,
+    SteppedModel,
+    ids_from_bytes,
+    ids_to_bytes,
+    tuned,
+)
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.defence.witnesses import unit_updates
-from flwr_robustcomp.strategies.monitoring.symptoms import TRIGGER, Evidence, Symptom
-from flwr_robustcomp.strategies.report import listed, node_label
 
 __all__ = ["TriggerScreen"]
 
@@ -222,13 +228,13 @@ class TriggerScreen(Stage):
             return None
         return functools.partial(_without_triggers, found.layer, survivors.round_)
 
-    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, measurements: Measurements) -> Outcome:
         """Give the findings the named nodes."""
         found = survivors.note(_Found)
         if found is not None:
             symptoms = {node: Symptom(TRIGGER, array=found.layer.name, since=since) for node, since in found.named.items()}
-            evidence.from_stages = {**(evidence.from_stages or {}), **symptoms}
-            evidence.excused = {*evidence.excused, *found.named}
+            measurements.symptoms |= symptoms
+            measurements.excused.update(found.named)
         return outcome
 
     def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
@@ -244,19 +250,19 @@ class TriggerScreen(Stage):
         )
         return [Notice(f"trigger in round {round_.number}", text)]
 
-    def save(self, state: _State) -> RecordDict:
+    def save(self, state: _State) -> Arrays:
         """Serialise the layer's first weights, the nodes' sums and the named nodes for a checkpoint."""
         watch = state.watch
         if watch is None:
-            return RecordDict()
+            return {}
         arrays = {**watch._asdict(), "first": watch.first.numpy(), "nodes": ids_to_bytes(watch.nodes)}
         arrays["taught"] = np.reshape([node.taught for node in watch.nodes.values()], (-1, RANK))
         arrays["scores"] = np.array([node.score for node in watch.nodes.values()], float)
-        return super().save({**arrays, "named": ids_to_bytes(state.named), "rounds": np.array([*state.named.values()], int)})
+        return {**arrays, "named": ids_to_bytes(state.named), "rounds": np.array([*state.named.values()], int)}
 
-    def load(self, records: RecordDict) -> _State:
+    def load(self, arrays: Arrays) -> _State:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        state = super().load(records)
+        state = super().load(arrays)
         if not state:
             return _State()
         inputs = max(1, np.size(state.get("basis")) // RANK)
@@ -279,14 +285,13 @@ def _common_triggers(triggers: Matrix, nodes: Mapping[int, _Node], basis: Basis,
     return triggers[[not exclusions.allows([*compress(nodes, row)]) for row in users]]
 
 
-def _without_triggers(layer: DenseLayer, round_: Round, model: NextModel, state: _State) -> tuple[NextModel, _State]:
-    """Return the model with the layer's response to the triggers as it was at first."""
+def _without_triggers(layer: DenseLayer, round_: Round, model: SteppedModel, state: _State) -> tuple[dict[str, Tensor], _State]:
+    """Return the layer's weights with their response to the triggers as it was at first."""
     watch = state.watch
     if watch is None:
-        return model, state
-    weights = layer.weights_in(wire.shared_tensors(model.arrays))
+        return {}, state
+    weights = layer.weights_in(model.arrays)
     clean = weights - torch.from_numpy(unlearnt((weights - watch.first).numpy(), watch.pending))
     array = layer.as_stored(clean, round_.model[layer.name].dtype)
-    corrected = wire.for_app(wire.to_arrays({layer.name: array}), round_.layout.app_dtypes)
     state = state._replace(watch=watch._replace(pending=watch.pending[:0]))
-    return replace(model, arrays=ArrayRecord({**model.arrays, **corrected})), state
+    return {layer.name: array}, state

@@ -6,42 +6,44 @@ from collections.abc import Iterator, Sequence
 from dataclasses import fields
 
 from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.filters.weights import weight_budget
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, federation_sizes
+from flwr_robustcomp.strategies.core.memory import Memory
 from flwr_robustcomp.strategies.defence.chain import Defence
-from flwr_robustcomp.strategies.defence.stage import Notice
+from flwr_robustcomp.strategies.defence.choice import StageChoice
+from flwr_robustcomp.strategies.defence.default import in_running_order
+from flwr_robustcomp.strategies.defence.log import Notice
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["log_settings", "roster_warnings"]
 
 
-def log_settings(defence: Defence) -> None:
+def log_settings(choice: StageChoice, roster: Roster, rule: Rule, sketch: int | None, memory: Memory | None) -> None:
     """Log the settings, in the tree that Flower's summaries have."""
-    filters = ", then ".join(map(str, defence.filters)) or "none"
-    if defence.stages and not defence.filters:
+    filters = ", then ".join(map(str, choice.filters)) or "none"
+    if choice.stages and not choice.filters:
         filters = "only the stages below"
     screen = "none"
-    if defence.length_screen is not None:
-        screen = f"{defence.length_screen:g} times the median norm"
-        if defence.auto_screen:
+    if choice.length_screen is not None:
+        screen = f"{choice.length_screen:g} times the median norm"
+        if "length_screen" in choice.defaults:
             screen = f"auto, from {screen}"
     decay = "none"
-    if defence.memory is not None:
-        decay = f"{defence.memory.keep:g}"
-    sites = defence.roster.sites.values()
+    if memory is not None:
+        decay = f"{memory.keep:g}"
+    sites = roster.sites.values()
     trusted = sum(site.trusted for site in sites)
 
-    LOG.info("\t│\t├── Filters: %s | rule: %s", filters, defence.rule.name)
-    for stage in defence.ordered_stages:
+    LOG.info("\t│\t├── Filters: %s | rule: %s", filters, rule.name)
+    for stage in in_running_order(choice.stages, sketch):
         parameters = (f"{field.name}={getattr(stage, field.name)!r}" for field in fields(stage) if field.repr)
         LOG.info("\t│\t├── Stage %s: %s", stage.name, ", ".join(parameters))
-    if defence.default_filters and defence.stages and defence.is_sparse:
-        LOG.info("\t│\t├── Left out: the limit on coordinates, because sparse updates give most coordinates no range")
-    LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, defence.sketch or "none", decay)
+    LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, sketch or "none", decay)
     LOG.info(
         "\t│\t├── Weights: %s | nodes in the roster: %d, %d trusted",
-        _weights_in_words(defence.weighting, defence.roster),
+        _weights_in_words(choice.weighting, roster),
         len(sites),
         trusted,
     )
@@ -59,12 +61,12 @@ def _weights_in_words(weighting: str, roster: Roster) -> str:
 
 def roster_warnings(defence: Defence, connected: Sequence[int], sampled: int) -> Iterator[Notice]:
     """Yield the warnings about a roster that does not fit the connected nodes."""
-    roster = defence.roster
+    roster = defence.sizes.roster
     if not roster.sites:
         return
     from flwr_robustcomp.strategies.monitoring import diagnostics  # noqa: PLC0415 - for a roster only
 
-    believed = defence.weighting == "examples"
+    believed = defence.sizes.weighting == "examples"
     unlisted = diagnostics.unlisted_warning(roster, connected, believed=believed)
     if unlisted is not None:
         yield Notice("unlisted", unlisted)
