@@ -39,7 +39,7 @@ class Answer:
 class View:
     """The state of one run as the live page and the terminal display it.
 
-    ``accounts`` covers the nodes with recently excluded updates, the most suspicious first. ``warnings`` holds the strategy's
+    ``accounts`` covers the nodes with recently excluded updates, those with a finding first. ``warnings`` holds the strategy's
     warnings, the newest first.
     """
 
@@ -59,12 +59,12 @@ def view_of(run: WatchedRun) -> View:
         attackers = scenario.byzantine_partitions
     accounts = accounts_of(records, partitions, attackers)
     answers = [
-        _suspicious(accounts),
+        _broken(records),
         _honest(accounts, records, attackers),
         _saved(records),
         _late(records),
         _duration(records),
-        _broken(records),
+        _rejected(accounts),
         Answer(
             "Which round is best?",
             " ".join(mark.sentence for mark in run.milestones) or f"No round has reported {run.metric} yet.",
@@ -79,20 +79,10 @@ def _broken(records: Sequence[RoundRecord]) -> Answer:
     return Answer("Who looks broken or unusual?", _listed(named, len(findings)) or "Nobody.", bool(findings))
 
 
-def _suspicious(accounts: Sequence[Account]) -> Answer:
-    question = "Who is suspicious?"
-    suspects = [account for account in accounts if account.verdict == "suspicious"]
-    if suspects:
-        return Answer(
-            question,
-            _listed([f"{account.name} ({account.reason})" for account in suspects[:_MOST_NAMES]], len(suspects)),
-            calls=True,
-        )
-    unclear = [account.name for account in accounts if account.verdict == "unclear"]
-    if unclear:
-        names = _listed(unclear[:_MOST_NAMES], len(unclear))
-        return Answer(question, f"Perhaps {names}: trimmed more often than chance would have it, or with a finding.")
-    return Answer(question, "Nobody.")
+def _rejected(accounts: Sequence[Account]) -> Answer:
+    senders = [account for account in accounts if account.rejected]
+    named = [f"{account.name} ({account.reasons})" for account in senders[:_MOST_NAMES]]
+    return Answer("Whose replies are rejected?", _listed(named, len(senders)) or "Nobody's.", bool(senders))
 
 
 def _honest(accounts: Sequence[Account], records: Sequence[RoundRecord], attackers: Collection[int]) -> Answer:
@@ -104,12 +94,10 @@ def _honest(accounts: Sequence[Account], records: Sequence[RoundRecord], attacke
         honest = sum(account.trimmed for account in trimmed if not account.byzantine)
         share = honest / sum(account.trimmed for account in trimmed)
         return Answer(question, f"{share:.0%} of the updates that were trimmed came from honest nodes.", share > 0.5)
-    harmless = [account for account in trimmed if account.verdict == "probably honest"]
-    if not harmless:
-        return Answer(question, "Probably not: every trimmed node stands out.")
-    warned = any(record.get("minority_warning") for record in records)
-    more = "; the strategy warned of it, see below" if warned else ""
-    return Answer(question, f"Probably: {len(harmless)} of {len(trimmed)} trimmed nodes do not stand out{more}.", warned)
+    if any(record.get("minority_warning") for record in records):
+        return Answer(question, "Probably: the strategy warned of it, see below.", calls=True)
+    with_finding = sum(bool(account.finding) for account in trimmed)
+    return Answer(question, f"Of {len(trimmed)} trimmed, {with_finding} with a finding.")
 
 
 def _saved(records: Sequence[RoundRecord]) -> Answer:

@@ -73,12 +73,12 @@ def _shown(view: View) -> dict[str, Any]:
         "nodes": [
             [
                 f"{account.name}, Byzantine" if account.byzantine else account.name,
-                account.verdict,
+                account.finding,
                 account.trimmed,
                 account.rejected.total(),
                 account.late,
                 None if account.ratio is None else float(f"{account.ratio:.3g}"),
-                account.reason,
+                account.reasons,
             ]
             for account in view.accounts
         ],

@@ -17,7 +17,7 @@ from flwr_robustcomp.observers.watch.answers import View
 
 __all__ = ["screen"]
 
-_COLOURS = {"suspicious": "bold red", "unclear": "yellow", "probably honest": "green", "failing": "magenta", "late": "cyan"}
+_COLOURS = {"broken": "bold red", "unusual": "yellow"}
 _MARKS = {"trimmed": ("T", "red"), "rejected": ("R", "magenta"), "late": ("L", "cyan"), "staleness": ("S", "blue")}
 _MOST_ROWS = 12
 _STRIP = 40
@@ -46,17 +46,18 @@ def _answers(view: View) -> Table:
 
 
 def _nodes(accounts: Sequence[Account], records: Sequence[RoundRecord]) -> Table:
-    """Return a table with a row per node: its assessment, its exclusions, and its update's outcome in each recent round."""
+    """Return a table with a row per node: its finding, its exclusions, and its update's outcome in each recent round."""
     recent = [record for record in records if record["round"] > 0][-_STRIP:]
     table = Table(box=None, padding=(0, 2, 0, 0))
-    for name in ("node", "assessment", "trimmed", "rejected", "late", "x threshold", f"last {len(recent)} rounds"):
+    for name in ("node", "finding", "trimmed", "rejected", "late", "x threshold", f"last {len(recent)} rounds"):
         table.add_column(name, no_wrap=True)
     for account in accounts[:_MOST_ROWS]:
         name = f"{account.name}, Byzantine" if account.byzantine else account.name
         ratio = "" if account.ratio is None else f"{account.ratio:.3g}"
         counts = (str(count or "") for count in (account.trimmed, account.rejected.total(), account.late))
+        level = account.finding.partition(" ")[0]
         table.add_row(
-            Text(name), Text(account.verdict, style=_COLOURS[account.verdict]), *counts, ratio, _strip(account.node, recent)
+            Text(name), Text(account.finding, style=_COLOURS.get(level, "")), *counts, ratio, _strip(account.node, recent)
         )
     if len(accounts) > _MOST_ROWS:
         table.add_row(f"and {len(accounts) - _MOST_ROWS} more")

@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Collection
 
-__all__ = ["Drops", "standing_out", "weigh_drops"]
+__all__ = ["Drops", "weigh_drops"]
 
 Drops = tuple[frozenset[int], frozenset[int]]
 """One round's node ids: (those whose updates the Byzantine filters kept, those whose updates they dropped)."""
@@ -14,8 +14,10 @@ Drops = tuple[frozenset[int], frozenset[int]]
 _SIGNIFICANCE = 0.05
 
 
-def standing_out(rounds: Collection[Drops]) -> set[int]:
-    """Return the nodes that filters dropped significantly more often than by chance, given each round's (kept, dropped) ids.
+def weigh_drops(rounds: Collection[Drops]) -> tuple[set[int], bool]:
+    """Return (the nodes that filters dropped significantly more often than by chance, whether that test was conclusive).
+
+    Conclusive means that at least half of all drops hit nodes that took part in enough rounds to reach significance.
 
     Let r be the share of replies that were dropped and n the number of nodes. A node that took part in k rounds and was dropped
     in j of them stands out if n P(Binomial(k, r) >= j) < 0.05 (Bonferroni's bound).
@@ -23,16 +25,8 @@ def standing_out(rounds: Collection[Drops]) -> set[int]:
     Examples
     --------
     >>> nodes = frozenset(range(10))
-    >>> standing_out([(nodes - {3, t}, frozenset({3, t})) for t in range(10)])
-    {3}
-    """
-    return weigh_drops(rounds)[0]
-
-
-def weigh_drops(rounds: Collection[Drops]) -> tuple[set[int], bool]:
-    """Return (the nodes that filters dropped significantly more often than by chance, whether that test was conclusive).
-
-    Conclusive means that at least half of all drops hit nodes that took part in enough rounds to reach significance.
+    >>> weigh_drops([(nodes - {3, t}, frozenset({3, t})) for t in range(10)])
+    ({3}, True)
     """
     replies = Counter(node for kept, out in rounds for node in kept | out)
     drops = Counter(node for _, out in rounds for node in out)
