@@ -27,7 +27,6 @@ from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompresse
 from flwr_robustcomp.strategies.defence.default import WITNESS, names_in
 from flwr_robustcomp.strategies.flower.by_share import SHARE
 from flwr_robustcomp.strategies.names import spelled_out
-from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.registry import (
     STEPS,
     STRATEGIES,
@@ -132,13 +131,7 @@ class Settings(ClientSettings):
                 'The nodes reply with updates, but root is read as a model: pass TrustedRoot(root, reply="update" or "weights")'
             )
         with self._isolated(self.strategy):
-            strategy = self._build_strategy(options)
-        if isinstance(server := server_of(strategy), CompressedStrategy):
-            suspects = server.history.monitor.own_suspects
-            suspects.has_run_config = True
-            if suspects.lossless is not None:
-                suspects.lossless = self._lossless_settings()
-        return strategy
+            return self._build_strategy(options)
 
     def _check_not_set_by_table(self, arguments: Collection[str], factory: Callable[..., Any]) -> None:
         """Refuse an argument of the strategy that only the table may set, and name its key in the run config."""
@@ -150,15 +143,6 @@ class Settings(ClientSettings):
         keys = {name: f"{TABLE}.{name}" for name in parts} | {name: f"{TABLE}.strategy.{name}" for name in parameters}
         if twice := sorted(keys.keys() & arguments):
             raise ConfigurationError(f"{twice[0]} is set by the table, as {keys[twice[0]]}: give it only in the run config")
-
-    def _lossless_settings(self) -> str:
-        """Return the change to this run config under which updates and models travel exactly."""
-        settings = f'{TABLE}.compressor = "identity"'
-        if "downlink" in self.model_fields_set and self.downlink.name != "dense":
-            settings += f' and {TABLE}.downlink = "dense"'
-        if self.bits is not None:
-            settings += f", without {TABLE}.bits"
-        return settings
 
     def _build_strategy(self, options: dict[str, Any]) -> CompressedStrategy | Decompressed:
         factory = find_strategy(f"{TABLE}.strategy", self.strategy.name)

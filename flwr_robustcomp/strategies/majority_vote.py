@@ -50,7 +50,6 @@ class SignMajorityVote(CompressedStrategy):
         chosen = self.packing.compressor
         require(isinstance(chosen, Sign), "compressor", chosen, "Sign() for a majority vote")
         self.step_size = step_size
-        self.history.monitor.own_suspects.lossless = None
 
     def summary(self) -> None:
         """Log the configuration."""

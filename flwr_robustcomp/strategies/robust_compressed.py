@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from logging import INFO
-from typing import ClassVar, Literal, Self, Unpack, get_args
+from typing import Any, ClassVar, Literal, Self, Unpack, get_args
 
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
@@ -27,16 +27,18 @@ from flwr_robustcomp.filters.rules import RULES, Mean, Rule
 from flwr_robustcomp.roster import RosterSource, load_roster
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.filtering import Weighting, check_rule_fits_packing
-from flwr_robustcomp.strategies.core.memory import SEED_RECORD, Memory, checked_memory, memory_in
+from flwr_robustcomp.strategies.core.memory import Memory, checked_memory
 from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.chain import Defence
 from flwr_robustcomp.strategies.defence.changes import StageChanges
-from flwr_robustcomp.strategies.defence.checks import check_filters, check_round_size, checked_seed
-from flwr_robustcomp.strategies.defence.default import DEFENCE, RECIPE, Chain, default_chain
-from flwr_robustcomp.strategies.defence.groups import load_groups, save_groups
-from flwr_robustcomp.strategies.defence.notices import log_settings, roster_warnings
-from flwr_robustcomp.strategies.defence.stage import Notice, Stage, log_new
+from flwr_robustcomp.strategies.defence.checks import check_filters, checked_seed
+from flwr_robustcomp.strategies.defence.choice import StageChoice
+from flwr_robustcomp.strategies.defence.default import DEFENCE, RECIPE, Chain, VectorKind, default_chain
+from flwr_robustcomp.strategies.defence.log import Notice, log_new
+from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence_records import SEED_RECORD, check_memory, load_defence, save_defence
+from flwr_robustcomp.strategies.monitoring.settings import log_settings, roster_warnings
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes
 from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRoot, checked_root
 from flwr_robustcomp.strategies.round_plan import RoundPlan
@@ -51,21 +53,17 @@ _WANTED_NODES = 5
 
 _STRICT_RECORD = "robustcomp.strict"
 
-_DEFENCE_SETTINGS = {
-    **{name: name for name in ("trim", "strict", "filters", "rule", "weighting", "length_screen", "sketch")},
-    **{name: name for name in ("roster", "seed", "root", "memory")},
-    "defence_stages": "stages",
-    "step": "optimiser",
-}
-"""The strategy's attributes that are settings of its `Defence`, with their names there."""
-
 
 def default_filters(compressors: Iterable[Compressor], *, rooted: bool = False, strict: bool = False) -> str:
     """Return the default filter names, joined by "+". Coordinate clipping is omitted if every compressor is too sparse.
 
     With a root (``rooted``), they begin with "root-witness". ``strict`` is as for `default_defence`.
     """
-    return default_chain(sparse=not any(map(has_ranges, compressors)), rooted=rooted, strict=strict)
+    return default_chain(_kind_of(compressors), rooted=rooted, strict=strict)
+
+
+def _kind_of(compressors: Iterable[Compressor]) -> VectorKind:
+    return "updates" if any(map(has_ranges, compressors)) else "sparse updates"
 
 
 class RobustCompressed(CompressedStrategy):
@@ -163,13 +161,9 @@ class RobustCompressed(CompressedStrategy):
     weighting: Weighting
     length_screen: float | None
     sketch: int | None
-    _last_defence: Defence  # read it through `_defence`
 
     state_record: ClassVar[str] = "robustcomp.step"
     seed_record: ClassVar[str] = SEED_RECORD
-    sees_dense: ClassVar[bool] = False
-    """Whether the filters and the rule work on dense vectors, even if the updates are sparse."""
-    _sees_arrays: ClassVar[bool] = True
 
     def __init__(
         self,
@@ -207,45 +201,64 @@ class RobustCompressed(CompressedStrategy):
         self.roster = self.history.nodes.roster = load_roster(roster)
         self._connected: list[int] = []
 
-        if not isinstance(rule, Rule):
-            rule = constructed(resolve("rule", RULES, rule, base=Rule))
-        settings = Defence(
-            self.packing,
-            trim,
-            strict,
-            rule,
-            sketch,
-            stages,
-            optimiser=self.step,
-            roster=self.roster,
-            sees_dense=self.sees_dense,
-            sees_arrays=self._sees_arrays,
-            seed=self.seed,
-            root=self.root,
-        )
-        self._defence = settings.build(filters, weighting, length_screen)
-        checked_root(root, self.filters, self._defence.root_stage)
+        self.trim = trim
+        self.strict = strict
+        self.sketch = sketch
+        self.rule = rule if isinstance(rule, Rule) else constructed(resolve("rule", RULES, rule, base=Rule))
+        self._stage_changes = stages
+        self._choice = self._choose(filters, strict=strict, weighting=weighting, length_screen=length_screen)
+        self.filters = self._choice.filters
+        self.defence_stages = self._choice.stages
+        self.weighting = self._choice.weighting
+        self.length_screen = self._choice.length_screen
+        checked_root(root, self.filters, self._choice.root_stage)
         self.memory = checked_memory(memory, self.filters)
-        check_rule_fits_packing(self.rule, self.packing, trim, dense=self.sees_dense)
+        check_rule_fits_packing(self.rule, self.packing, trim, dense=not self._defends_updates)
         check_filters(self.filters, self.shows())
         if self.weighting != "equal" or any(site.trusted or site.examples for site in self.roster.sites.values()):
             require(isinstance(self.rule, Mean), "rule", self.rule.name, "mean where nodes are weighted or trusted")
 
     @property
-    def _defence(self) -> Defence:
-        """The defence, made anew if an attribute has changed. A user may change them between rounds."""
-        settings = {name: getattr(self, attribute) for attribute, name in _DEFENCE_SETTINGS.items()}
-        settings["packing"] = self.packing
-        settings["may_sample"] = bool(self.fraction_train < 1)
-        if any(value is not getattr(self._last_defence, name) for name, value in settings.items()):
-            self._last_defence = replace(self._last_defence, **settings)
-        return self._last_defence
+    def _vector_kind(self) -> VectorKind:
+        """The input of the defence. A subclass that shows it other vectors than the updates overrides this."""
+        return _kind_of(self.packing.compressors)
 
-    @_defence.setter
-    def _defence(self, defence: Defence) -> None:
-        self._last_defence = defence
-        for attribute, name in _DEFENCE_SETTINGS.items():
-            setattr(self, attribute, getattr(defence, name))
+    @property
+    def _defends_updates(self) -> bool:
+        return self._vector_kind in ("updates", "sparse updates")
+
+    def _choose(self, chain: Chain | None, **settings: Any) -> StageChoice:
+        rooted = self.root is not None
+        return StageChoice.of(
+            chain, self._stage_changes, self.trim, rule=self.rule, rooted=rooted, vectors=self._vector_kind, **settings
+        )
+
+    @property
+    def _chosen(self) -> StageChoice:
+        """The choice as the attributes have it now. A user may change them between rounds."""
+        return replace(
+            self._choice,
+            filters=self.filters,
+            stages=self.defence_stages,
+            weighting=self.weighting,
+            length_screen=self.length_screen,
+        )
+
+    @property
+    def _defence(self) -> Defence:
+        return self._defence_of(self._chosen)
+
+    def _defence_of(self, choice: StageChoice) -> Defence:
+        return choice.defence(
+            self.trim,
+            self.seed,
+            rule=self.rule,
+            optimiser=self.step,
+            root=self.root,
+            roster=self.roster,
+            sketch=self.sketch,
+            memory=self.memory,
+        )
 
     def shows(self) -> tuple[str, ...]:
         """Return the names of the extra inputs that this strategy can give its filters.
@@ -262,7 +275,7 @@ class RobustCompressed(CompressedStrategy):
     def check_nodes(self, nodes: int) -> None:
         """Raise `ConfigurationError` if the filters or the rule cannot work with this number of nodes."""
         super().check_nodes(nodes)
-        check_round_size(self._defence.running_filters, self.rule, self.trim, nodes)
+        self._defence.check_nodes(nodes)
 
     def trimmed_by_norm(self, nodes: int) -> tuple[int, float]:
         """Return a pair: how many of ``nodes`` replies may be dropped as Byzantine, and 2, as the filters use the l2 norm."""
@@ -287,7 +300,7 @@ class RobustCompressed(CompressedStrategy):
         Raises `ConfigurationError` if the filters need more replies.
         """
         self.check_nodes(nodes)
-        return self._defence.norm_bound(self._server.described(self._server.plan), nodes)
+        return self._defence.norm_bound(nodes, self._server.described(self._server.plan).conditions)
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
         """Return a log level and a message that says which guarantee holds for this run, as no published theorem applies.
@@ -309,7 +322,9 @@ class RobustCompressed(CompressedStrategy):
         """Log the configuration."""
         LOG.info("\t├──> RobustCompressed settings:")
         LOG.info("\t│\t├── Compressor: %s", self._compression)
-        log_settings(self._defence)
+        log_settings(self._chosen, self.roster, self.rule, self.sketch, self.memory)
+        if self._has_default_stages and self._vector_kind == "sparse updates":
+            LOG.info("\t│\t├── Left out: the limit on coordinates, because sparse updates give most coordinates no range")
         LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self._projection_radius)
         super().summary()
 
@@ -321,28 +336,27 @@ class RobustCompressed(CompressedStrategy):
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.nodes.set_roster(self.roster, grid)
         self._connected = list(grid.get_node_ids())
-        defence = self._defence
-        if defence.root_stage and self.root and self.root.has_filter_options:
-            unused = f'{defence.root_stage} ignores the loss and the share of the root: filters = "fl-trust" uses them'
+        root_stage = self._chosen.root_stage
+        if root_stage and self.root and self.root.has_filter_options:
+            unused = f'{root_stage} ignores the loss and the share of the root: filters = "fl-trust" uses them'
             log_new([Notice("unused", unused)], self._server.logged)
-        log_new(roster_warnings(defence, self._connected, len(messages)), self._server.logged)
+        log_new(roster_warnings(self._defence, self._connected, len(messages)), self._server.logged)
         return messages
 
     def _round_plan(self, server_round: int) -> RoundPlan:
-        defence = self._defence
         return replace(
             super()._round_plan(server_round),
-            stage_trims=defence.trims,
-            believes_sizes=defence.weighting != "equal",
+            stage_trims=self._defence.trims,
+            believes_sizes=self.weighting != "equal",
             learning_rate=self.step.step_size,
             connected=self._connected,
-            strict=defence.is_strict,
+            sampled=self.fraction_train < 1,
+            strict=self._choice.is_strict,
             adaptive_step=isinstance(self.step, Adam),
             reads_padding=self.root is None,  # padding bypasses the stages where a majority agrees on it
             uncapped_sizes=self.weighting == "examples",
-            root_sets_weights=bool(defence.root_stage),
-            could_use_root=defence.default_filters and type(self.rule) is Mean and self.root is None,
-            removable_stages=tuple(defence.removable),
+            root_sets_weights=bool(self._chosen.root_stage),
+            could_use_root=self._has_default_stages and self.root is None,
         )
 
     def _need(self) -> MinimumNodes:
@@ -366,32 +380,40 @@ class RobustCompressed(CompressedStrategy):
     def state(self) -> RecordDict:
         """Return the checkpoint state. It includes each defence stage's state and any per-node averages of updates."""
         state = super().state()
-        states = self._server.stage_states.latest
-        state.update({**self._defence.save(states), **save_groups(self._defence, states)})
-        if self._defence.is_strict:
+        state.update(save_defence(self._defence, self._server.stage_states.latest))
+        if self._choice.is_strict:
             state[_STRICT_RECORD] = ConfigRecord()
         return state
 
     def restore(self, state: RecordDict) -> None:
         """Resume from a checkpoint. A stage, or the nodes' moving averages, start anew if it has no state of them."""
-        defence = self._defence_for(state)
-        states = {**defence.load(state), **load_groups(defence, state)}  # first: a damaged checkpoint must change nothing
+        check_memory(state, self.memory)
+        choice = self._choice_for(state)
+        states = load_defence(self._defence_of(choice), state)  # first: a damaged checkpoint must change nothing
         super().restore(state)
-        if defence.strict and not self.strict:
+        if choice.is_strict and not self._choice.is_strict:
             LOG.warning("The checkpoint's run is strict, and stays so until filters lists other stages")
-        self._defence = replace(defence, seed=self.seed)
+            self.strict = True
+            self._choice = choice
+            self.defence_stages = choice.stages
         self._server.stage_states = StageStates(states)
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
-        memory_in(state, self.memory, self.packing.layout(wire.shared_tensors(model)).dim)
+        check_memory(state, self.memory, self.packing.layout(wire.shared_tensors(model)).dim)
         super().check_state(state, model)
-        defence = self._defence_for(state)
-        defence.load(state)
-        load_groups(defence, state)
+        load_defence(self._defence_of(self._choice_for(state)), state)
 
-    def _defence_for(self, state: RecordDict) -> Defence:
-        return self._defence.made_strict() if _STRICT_RECORD in state else self._defence
+    def _choice_for(self, state: RecordDict) -> StageChoice:
+        """Return the stages to resume with. The default ones become strict if the checkpoint's run is."""
+        choice = self._chosen
+        if _STRICT_RECORD in state and self._has_default_stages and not choice.is_strict:
+            return replace(choice, stages=self._choose(None, strict=True).stages, is_strict=True)
+        return choice
+
+    @property
+    def _has_default_stages(self) -> bool:
+        return "filters" in self._choice.defaults and type(self.rule) is Mean and self._defends_updates
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
         """Validate the server optimiser's state from a checkpoint, such as momentum or Adam's moments."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+
+from flwr_robustcomp.strategies.core.round import Conditions
 
 __all__ = ["RoundPlan"]
 
@@ -36,7 +38,6 @@ class RoundPlan:
     # From the strategy, for the advice in the log
     uncapped_sizes: bool = False  # whether the cap on reported sizes is lifted
     could_use_root: bool = False  # whether a stage would weight the nodes by clean examples, if the user gave some
-    removable_stages: Collection[str] = ()  # those that the value false removes, without a conflict with other settings
 
     # From the combiner; the defaults are those of a plain mean
     follows_mean: bool = True  # whether the model does, without an optimiser or a step of the app's
@@ -55,7 +56,7 @@ class RoundPlan:
     nodes_clip: bool = False  # whether the messages ask for clipping, which a wrapper around the plugin can also do
 
     # From the sample and the Grid
-    sampled: bool | None = None  # whether available nodes were left out; None if nobody was asked
+    sampled: bool = False  # whether available nodes were left out, or may be if nobody was asked
     training: int = 0  # how many trainings came before this one on the same nodes
     resumed: bool = False  # whether this run took over an earlier run's training
     branch: str = ""  # see `wire.offer.BRANCH`
@@ -69,6 +70,11 @@ class RoundPlan:
     def takes_plain_steps(self) -> bool:
         """Whether one model follows the mean of fresh updates, as under FedAvg."""
         return self.follows_mean and self.one_model and not self.asynchronous
+
+    @property
+    def conditions(self) -> Conditions:
+        """The part of the plan that the defence depends on."""
+        return Conditions(self.connected, self.sampled, self.takes_plain_steps, self.corrected)
 
     @property
     def has_wrapper(self) -> bool:

@@ -2,16 +2,12 @@
 
 import numpy as np
 import pytest
-from flwr.app import ConfigRecord
 
 from flwr_robustcomp import Checkpointed, Settings, configured_mod
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.strategies.defence.agreement import RECORD, Agreement
 from tests.support.drifting import drifting, dropped
 from tests.support.federation import Federation, noise
-
-OPPOSITION = {"strategy.filters": "opposition+array-clipping"}
 
 
 @pytest.mark.slow
@@ -32,11 +28,9 @@ def run_with_sampled_attackers(table):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("table", [{}, OPPOSITION], ids=["default", "opposition"])
-def test_sampled_attackers_are_dropped_and_the_history_stays_small(table):
-    federation, sampled = run_with_sampled_attackers(table)
+def test_sampled_attackers_are_dropped():
+    federation, sampled = run_with_sampled_attackers({})
     assert any(sampled) and all(out == there for out, there in zip(dropped(federation), sampled, strict=True) if len(there) < 2)
-    assert len(Agreement.load(federation.strategy.state()).nodes) < 80
 
 
 @pytest.mark.slow
@@ -84,30 +78,11 @@ def test_a_checkpoint_keeps_who_has_opposed(tmp_path):
     assert dropped(federation)[-1] == [0]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("first", "later", "drops"), [(0.3, -0.4, False), (0.3, -2.0, True), (1.0, -0.4, True)])
-def test_an_unusual_site_may_come_to_oppose_a_little_and_an_ordinary_one_not_suddenly(first, later, drops):
-    def fit(model, node, round_):
-        return drifting(0, signal=0.4 * (1 if node else first if round_ < 4 else later))(model, node, round_)
-
-    (federation := Federation(fit, **OPPOSITION)).run(rounds=10)
-    assert dropped(federation)[-3:] == [[0] * drops] * 3
-
-
 def test_a_second_training_forgets_who_has_opposed():
     first, second = Federation(drifting(1)), Federation(lambda m, node, t: drifting(0, signal=0.25 * bool(node))(m, node, t))
     first.run()
     second.run(strategy=first.strategy, rounds=1)
     assert not first.strategy.reports[-1].trimmed
-
-
-@pytest.mark.parametrize("text", ["", '{"nodes": {"1": [NaN, 1, true]}}', '{"nodes": {"1": [0, -1, true]}}'])
-def test_a_damaged_history_is_refused(text):
-    strategy = Settings(strategy={"filters": "opposition"}).make_strategy()
-    state = strategy.state()
-    state[RECORD] = ConfigRecord({"json": text})
-    with pytest.raises(ConfigurationError, match=RECORD):
-        strategy.restore(state)
 
 
 @pytest.mark.slow

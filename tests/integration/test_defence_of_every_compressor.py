@@ -16,8 +16,6 @@ from tests.support.parts.compressors import TRAINING
 from tests.support.rounds import SAMPLING, answer, ask, moved
 from tests.support.uneven_arrays import MODEL, PLACES, honest
 
-OPPOSITION = {"strategy.filters": "opposition+array-clipping"}
-
 
 def stages(strategy):
     return "+".join(stage.name for stage in (*strategy.filters, *strategy.defence_stages))
@@ -69,22 +67,9 @@ def turning(signals):
     return lambda model, node, round_: drifting(0, signal=0.4 * (1 if node else signals[round_ - 1]))(model, node, round_)
 
 
-def test_a_node_that_turns_over_a_few_rounds_is_dropped_at_once():
-    (federation := Federation(turning([1, -0.1, -0.1, -0.5]), compressor="qsgd", **OPPOSITION)).run()
-    assert dropped(federation) == [[], [], [], [0]]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("opposed", "stays_out"), [(1, False), (2, True)])
-def test_a_repeated_opponent_stays_out_until_it_has_made_up_for_it(opposed, stays_out):
-    signals = [-0.3] * opposed + [0.3] * 4 + [1] * 4
-    (federation := Federation(turning(signals), compressor="qsgd", **OPPOSITION)).run(rounds=len(signals))
-    assert dropped(federation)[opposed + 3] == [0] * stays_out and not dropped(federation)[-1]
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("compressor", ["qsgd", {"name": "random-k", "ratio": 0.4, "unbiased": True}], ids=["dense", "sparse"])
-@pytest.mark.parametrize("defence", [{}, OPPOSITION, {"strategy.filters": RECIPE}], ids=["default", "opposition", "recipe"])
+@pytest.mark.parametrize("defence", [{}, {"strategy.filters": RECIPE}], ids=["default", "recipe"])
 def test_a_checkpoint_goes_on_with_its_opponents(compressor, defence, tmp_path):
     fit, table = turning([-0.3, -0.3, 0.3, 0.3, 0.3, 0.3]), {"compressor": compressor}
     for rounds in (2, 6):

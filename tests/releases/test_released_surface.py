@@ -34,7 +34,13 @@ _SINCE_0_10 = (
 
 _ONE_DOWNLINK = (r"\w+ \.:Downlink ", r"registry downlinks quantised ")
 
-CHANGED = {release: _ONE_DOWNLINK for release in PEERS} | {V10: (*_SINCE_0_10, *_ONE_DOWNLINK)}
+_ONE_DEFENCE = (
+    r"(import|registry) \.?filters (?i:groups|opposition|profile) ",
+    r"\w+ \.filters:(Groups|Opposition|Profile|Beside agreement|Vectors agreement)\b",
+    r"call \.stages:(RunContext|Stage\.load) ",
+)
+
+CHANGED = {release: (*_ONE_DOWNLINK, *_ONE_DEFENCE) for release in PEERS} | {V10: (*_SINCE_0_10, *_ONE_DOWNLINK, *_ONE_DEFENCE)}
 """The breaks since each release. docs/guide/upgrade.md has a step for each that the manual showed."""
 
 MASKED_DRIVE = r".*MaskedDrive"

@@ -26,7 +26,7 @@ from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.baselines import expects_attackers, runs_alone, trim_word
-from flwr_robustcomp.strategies.defence.default import RECIPE, ROOT_FILTER, limited_recipe
+from flwr_robustcomp.strategies.defence.default import default_chain
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from flwr_robustcomp.strategies.flower.by_share import SHARE
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
@@ -74,11 +74,8 @@ def _default_filters(tables: Tables, *, rooted: bool) -> str:
     strategy = tables["strategy"]
     mean = strategy.get("rule") == "mean"
     if strategy["name"] != "robust-compressed" or not mean:
-        if rooted:
-            return ROOT_FILTER
-        if strategy["name"] in ("robust-compressed", "byz-ef21", "node-momentum"):
-            return limited_recipe(mean=mean)
-        return RECIPE
+        has_arrays = strategy["name"] in ("robust-compressed", "byz-ef21", "node-momentum")
+        return default_chain("dense vectors" if has_arrays else "flat vectors", mean=mean, rooted=rooted)
     compressors = _compressors(json.dumps(tables["compressor"]))
     return default_filters(compressors or [Identity()], rooted=rooted, strict=strategy.get("strict") is True)
 

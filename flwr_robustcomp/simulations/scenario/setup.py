@@ -232,7 +232,7 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
         min_train_nodes=scenario.asked,
         min_available_nodes=scenario.nodes,
     )
-    if isinstance(strategy, RobustCompressed) and strategy._defence.root_stage:
+    if isinstance(strategy, RobustCompressed) and any(stage.uses_root for stage in strategy.defence_stages):
         strategy.root = dataclasses.replace(options["root"], loss=None)  # only filters use it
     if scenario.sampled:
         strategy.history.sampling.seed = scenario.seed

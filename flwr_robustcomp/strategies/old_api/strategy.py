@@ -210,7 +210,7 @@ class OldStrategy(Facade, OldApiStrategy):
         (arrays, metrics), hosted_metrics = self._aggregate("train", server_round, results, failures)
         if server_round == old_servers_rounds():
             history = self.defence.history
-            history.log_deviation()
+            history.log_findings()
             with history.guarding():
                 history.check_trained(history.reports[-server_round:])
         return (None if arrays is None else parameters_in(arrays)), {**hosted_metrics, **scalars_of(metrics)}

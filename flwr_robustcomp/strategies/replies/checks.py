@@ -9,19 +9,15 @@ import math
 import operator
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
-from collections.abc import Set as AbstractSet
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, Self, TypeVar, cast
 
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
-from torch import Tensor
 
-from flwr_robustcomp.compressors import Payload
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.padding import Padding
-from flwr_robustcomp.compressors.packing.untouched import IdleSlices
 from flwr_robustcomp.errors import NodeError, WireError, WorkerError, in_words, where
+from flwr_robustcomp.strategies.defence.update import Metrics, Update, common_to_most
 from flwr_robustcomp.strategies.report import STRANGERS, Reason, Rejection
 from flwr_robustcomp.strategies.streaming.stream import Stream
 from flwr_robustcomp.wire import bundle
@@ -51,10 +47,8 @@ __all__ = [
     "training_limits",
 ]
 
-Metrics = dict[str, int | float | list[int] | list[float]]
 
 T = TypeVar("T")
-Form = TypeVar("Form", bound=Hashable)
 
 RESERVED = "robustcomp."
 """Prefix of the metric names that are reserved for the plugin; clients may not use it."""
@@ -269,12 +263,6 @@ def read_metrics(
     return metrics, dropped
 
 
-def common_to_most(forms: Sequence[AbstractSet[Form]]) -> set[Form]:
-    """Return the elements that occur in more than half of the sets."""
-    counts = Counter(form for reply_forms in forms for form in reply_forms)
-    return {form for form, count in counts.items() if 2 * count > len(forms)}
-
-
 def counted_drops(dropped: Iterable[str]) -> dict[str, int]:
     """Count the dropped metrics by name. Clients choose the names, so all but the 64 most frequent are pooled."""
     counts = Counter(dropped)
@@ -434,69 +422,6 @@ def _scalar_bytes(value: object) -> int:
 
 
 # -- results -------------------------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Update:
-    """A client's training reply that passed screening, with its update still compressed.
-
-    Attributes
-    ----------
-    message : Message
-        The reply without the model and the reported norm. Its other records are not validated (see `further_arrays`).
-    payloads : tuple of Payload
-        The compressed update Q(x), one payload for the whole model or one per array.
-    buffers : dict of str to Tensor
-        The arrays that were sent uncompressed.
-    reported_norm : float or None
-        The reported ||x||_q, checked against the bounds that the payloads imply.
-    metrics : dict
-        The client's finite metrics. ``dropped`` names the others.
-    delta : float or None
-        The contraction factor that the client claims for its compression; only used in the report.
-    weight : float
-        The reported example count, or 0 if there is none.
-    exact : dict of str to Tensor
-        New values of normally compressed arrays that were sent exactly (`wire.exact`).
-    tied : dict of str to str
-        For each tied array, the earlier one that it equals.
-    key : str
-        The name of the model's ArrayRecord in the reply.
-    padding : dict of str to Padding
-        The slices of each array that the node returned as zeros, and left out of its update.
-    zeros : dict of str to bytes
-        The masks of the arrays that the node returned with scattered zeros (`wire.zeros`).
-    model_bytes : int
-        The bytes of the model's record, as it travelled.
-    deflated : dict of str to int
-        The bytes that lossless compression saved in the other ArrayRecords, by their names.
-    choice : str
-        The name of the model that the node trained, if it could choose (`wire.choice`).
-    has_momentum : bool
-        Whether the node says that its update is a moving average over rounds.
-    untouched : dict of str to IdleSlices
-        The slices of each quantised array that training has not changed, or that only decay (`packing.untouched`).
-    """
-
-    message: Message
-    node_id: int
-    payloads: tuple[Payload, ...]
-    buffers: dict[str, Tensor]
-    reported_norm: float | None
-    metrics: Metrics
-    delta: float | None = None
-    dropped: tuple[str, ...] = ()
-    weight: float = 0.0
-    exact: dict[str, Tensor] = field(default_factory=dict)
-    tied: dict[str, str] = field(default_factory=dict)
-    key: str = "arrays"
-    padding: dict[str, Padding] = field(default_factory=dict)
-    zeros: dict[str, bytes] = field(default_factory=dict)
-    model_bytes: int = 0
-    deflated: dict[str, int] = field(default_factory=dict)
-    choice: str = ""
-    has_momentum: bool = False
-    untouched: dict[str, IdleSlices] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

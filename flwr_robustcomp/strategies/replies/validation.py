@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, pairwise
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -21,7 +21,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.differences import array_differences
-from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
+from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import as_tensor, as_view, widened
 from flwr_robustcomp.compressors.coding.zeros import read_zeros
@@ -30,6 +30,7 @@ from flwr_robustcomp.compressors.packing.layout import Layout, to_floats
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, Span
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.strategies.defence.update import Group, combine_norms, sort_norm
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import (
     Inbox,
@@ -65,13 +66,6 @@ __all__ = [
     "sort_norm",
     "validate",
 ]
-
-
-class Group(NamedTuple):
-    """The nodes that were sent one model, or have chosen it."""
-
-    nodes: frozenset[int]
-    model: Mapping[str, Tensor]
 
 
 @dataclass(frozen=True)
@@ -438,33 +432,6 @@ def _reported_norm(content: RecordDict, payloads: Sequence[Payload], spans: Sequ
 
 
 # -- the norm by which updates are ranked --------------------------------------------------------------------------------
-
-
-def combine_norms(norms: Sequence[float], order: float) -> float:
-    """Return ||(x_1, ..., x_k)||_q from the norms of the parts."""
-    if len(norms) == 1:
-        return norms[0]
-    if order == math.inf:
-        return max(norms)
-    return sum(norms) if order == 1 else math.hypot(*norms)  # not fsum, which raises where the sum overflows
-
-
-def sort_norm(packed: Sequence[tuple[Compressor, Payload]], order: float, reported: float | None = None) -> float:
-    """Return the norm, of ``order`` q, by which an update x is ranked for trimming (Ghosh et al. 2020).
-
-    ``packed`` holds (Q, Q(x)) for each compressed vector. Without a ``reported`` ||x||_q, the result is ||Q(x)||_q (Algorithm
-    2). With it, the result is the larger of the two. Algorithm 1 uses the report alone, which for honest clients is usually the
-    larger.
-
-    The report alone is unsafe, because the server averages Q(x) (`theory.conditions`). An attacker can choose the compressor's
-    random draws: with `CrossPolytope` at d = 1000, Q(x) can be 15.8 times as long as the smallest report that is accepted.
-
-    If a compressor discards the norm (the paper's C_normless), only the report counts: `Sign` always has the norm d^(1/q).
-    """
-    if reported is not None and not all(compressor.embeds_norm for compressor, _ in packed):
-        return reported
-    length = combine_norms([compressor.norm(payload, order) for compressor, payload in packed], order)
-    return length if reported is None else max(reported, length)
 
 
 # -- further arrays, such as SCAFFOLD's control variates -----------------------------------------------------------------

@@ -113,6 +113,8 @@ def admit(replies: Replies, transport: Transport) -> Round:
         needs_terms=replies.plan.reads_updates,
         labels=transport.history.ledger.names,
         models={node: group.model for group in request.groups for node in group.nodes} if len(request.groups) > 1 else {},
+        groups=request.groups if replies.plan.runs_own_code and not replies.plan.private else (),
+        conditions=replies.plan.conditions,
     )
 
 

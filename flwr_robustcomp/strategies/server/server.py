@@ -17,11 +17,12 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.bits.controller import BitController, Observed, Signals, Step
 from flwr_robustcomp.strategies.bits.savings import Savings
-from flwr_robustcomp.strategies.core.moves import measure_moves
+from flwr_robustcomp.strategies.core.post_processing import NextModel
 from flwr_robustcomp.strategies.core.remainders import Remainders
-from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
-from flwr_robustcomp.strategies.defence.groups import GroupedDefence, has_groups
-from flwr_robustcomp.strategies.defence.stage import log_new
+from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.log import log_new
+from flwr_robustcomp.strategies.defence.stage import SteppedModel
+from flwr_robustcomp.strategies.defence.update import Update
 from flwr_robustcomp.strategies.flower.guards import Guard
 from flwr_robustcomp.strategies.flower.private import (
     accountant_of,
@@ -36,7 +37,6 @@ from flwr_robustcomp.strategies.hosting import Combined, StrategyAdapter
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.nodes.sampling import Sampler
 from flwr_robustcomp.strategies.nodes.trainings import training_on
-from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import MetricBound
 from flwr_robustcomp.strategies.round_plan import RoundPlan
@@ -57,7 +57,8 @@ from flwr_robustcomp.strategies.state import from_records, to_records
 from flwr_robustcomp.wire.privacy import Spent
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.defence.chain import Correction, Defence, States
+    from flwr_robustcomp.strategies.defence.chain import Defence
+    from flwr_robustcomp.strategies.defence.result import Correction, States
 
 __all__ = ["Aggregate", "RoundResult", "Server", "StageStates", "StagedDefence"]
 
@@ -159,7 +160,7 @@ class Server:
         return replace(
             self.described(plan),
             nodes_clip=any(wire.offer.offered(message.content, "clipping_norm") for message in messages[:1]),
-            sampled=self.transport.history.sampling.leaves_out_nodes(len(messages)) if messages else None,
+            sampled=self.transport.history.sampling.leaves_out_nodes(len(messages)) if messages else plan.sampled,
             training=training.number,
             resumed=isinstance(grid, Grid) and training.resumed,  # the old API counts from 1
             branch=training.branch,
@@ -247,36 +248,31 @@ class Server:
 
     def defend(self, round_: Round, defence: Defence, moments: Mapping[str, Tensor]) -> Outcome:
         """Run the stages, and keep their states and measurements. Return the outcome, or raise why there is none."""
-        monitor = self.transport.history.monitor
         if self.adapter is not None and not self.adapter.decodes_replies:  # if it does after all, the defence sums again
             round_ = replace(round_, needs_terms=False)
         states = self.stage_states.before(round_.number)
-        tally = None if self.plan.private else monitor.deviation  # the deviation would reveal the mean without its noise
-        groups = self.transport.receiver.expected.groups if self.plan.runs_own_code and not self.plan.private else ()
-        runner = GroupedDefence(defence, groups) if groups and has_groups(groups, states) else defence
         with one_blas_thread():
-            result = runner.run(round_, self.plan, states, moments, monitor.evidence, tally)
+            result = defence.run(round_, states, moments)
 
         self.stage_states = StageStates(result.states, round_.number, states)
-        monitor.evidence = result.evidence
         outcome = result.outcome
         if not isinstance(outcome, Outcome):
             raise outcome
-        log_new(result.notices, self.logged)
-        if result.deviation is not None:
-            monitor.deviation.propose(*result.deviation)
-        if outcome.has_momentum and defence.last_stage is not None:
-            monitor.own_suspects.momentum = (round_.number, defence.last_stage)
+        self.transport.history.monitor.hear(result.measurements)
+        log_new(result.measurements.notices, self.logged)
         if result.correct is None:
             return outcome
-        return replace(outcome, after_step=functools.partial(self._corrected, result.correct, result.states))
+        return replace(outcome, after_step=functools.partial(self._corrected, round_, result.correct, result.states))
 
-    def _corrected(self, correct: Correction, states: States, model: NextModel) -> NextModel:
+    def _corrected(self, round_: Round, correct: Correction, states: States, model: NextModel) -> NextModel:
         """Return the model as the stages correct it, and keep their new states."""
-        model, corrected_states = correct(model, states)
+        arrays, corrected_states = correct(SteppedModel(wire.shared_tensors(model.arrays), model.step), states)
         if self.stage_states.latest is states:  # otherwise the round was aggregated again, and the later states count
             self.stage_states = replace(self.stage_states, latest=corrected_states)
-        return model
+        if not arrays:
+            return model
+        corrected = wire.for_app(wire.to_arrays(arrays), round_.layout.app_dtypes)
+        return replace(model, arrays=ArrayRecord({**model.arrays, **corrected}))
 
     def _receive(self, server_round: int, messages: Iterable[Message]) -> Replies:
         """Validate the replies as they come, fit them to the combiner, and show them to the controller of the bits."""
@@ -310,9 +306,8 @@ class Server:
 
     def _note_moves(self, replies: Replies, round_: Round, outcome: Outcome) -> None:
         """Show the monitor how far each update pulls the step."""
-        monitor = self.transport.history.monitor
         norms = {**outcome.norms, **replies.validated.norms}
-        monitor.evidence.moves = measure_moves(round_, norms, outcome.weights, followed=monitor.changes.directions)
+        self.transport.history.monitor.note_moves(round_, norms, outcome.weights)
 
     def _combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
         with self.transport.history.guarding():

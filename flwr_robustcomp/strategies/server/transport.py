@@ -18,7 +18,6 @@ from flwr_robustcomp.strategies.bits.controller import BitController
 from flwr_robustcomp.strategies.core.filtering import Budget
 from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder, Traffic
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
-from flwr_robustcomp.strategies.monitoring.own_suspects import is_lossy
 from flwr_robustcomp.strategies.nodes.sampling import Sampler, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.policy import Policy
@@ -155,7 +154,7 @@ class Transport:
         if not plan.private:  # the noise counts on all sampled nodes, so those that are left out abstain instead
             messages = self.history.nodes.exclusion.admitted(messages)
         messages = self.receiver.ask(plan.number, arrays, messages, plan, functools.partial(bits.offer, plan))
-        self.history.monitor.enter_round(plan, lossy=is_lossy(self.receiver.expected, self.downlink_encoder.downlink))
+        self.history.monitor.enter_round(plan)
         self._expect("train", grid, lambda: max(plan.quorum, self.history.sampling.fewest(len(messages))))
         if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
             self.history.releases.ask(messages, config_key, first=not self.history.reports)

@@ -43,12 +43,12 @@ def test_a_deployment_answers(tmp_path: Path) -> None:
     for t in range(1, 5):
         recorder(_report(t))
     facts = [
-        ["9 (", "20 times", "10 ("],
-        ["Probably not"],
+        ["Nobody"],
+        ["1 trimmed", "0 with a finding"],
         ["360.0 kB", "10 times", "4.0 kB", "36.0 kB"],
         ["11 (", "2 of 4"],
         ["41.2 s", "41.0 s", "250 ms", "11", "2 of 2"],
-        ["Nobody"],
+        ["10 (wire)"],
         ["accuracy"],
     ]
     for answer, expected in zip(_view(tmp_path).answers, facts, strict=True):
@@ -71,7 +71,7 @@ def test_a_simulation_knows_who_lies_and_a_terminal_shows_it(tmp_path: Path) -> 
     with console.capture() as shown:
         console.print(screen(view))
     text = shown.get()
-    assert "Who is suspicious?" in text and ", Byzantine" in text and "last 4 rounds" in text
+    assert "Who looks broken" in text and ", Byzantine" in text and "last 4 rounds" in text
 
 
 def test_a_terminal_only_shows_what_a_record_says(tmp_path: Path) -> None:

@@ -60,12 +60,12 @@ def test_the_report_has_a_row_for_the_finding(run):
     assert [row[:2] for row in findings_table(section).rows] == [[NAME, finding.status]]
 
 
-def test_a_trimmed_node_with_a_finding_is_not_called_probably_honest(run):
+def test_a_trimmed_node_shows_its_finding(run):
     folder, (finding,) = run
     (records,) = read_curves(folder).values()
     records[1]["trimmed"] = [finding.node]
-    assert [account.verdict for account in accounts_of(records[:2])] == ["probably honest"]
-    assert [account.verdict for account in accounts_of(records)] == ["unclear"]
+    assert [account.finding for account in accounts_of(records[:2])] == [""]
+    assert [account.finding for account in accounts_of(records)] == [finding.status]
 
 
 def test_a_damaged_finding_costs_only_its_line(run, tmp_path):

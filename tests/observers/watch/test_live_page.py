@@ -48,7 +48,7 @@ def test_the_server_gives_the_state_and_nothing_else(tmp_path: Path) -> None:
         status, text, headers = _get(server, "/state.json")
         state = json.loads(text)
         assert (status, state["progress"], state["status"], state["planned"]) == (200, "round 1", "ended", None)
-        assert state["nodes"][0][:2] == [str(2**63 + 1), "suspicious"]  # as text: a browser's integers end at 2^53
+        assert state["nodes"][0][0] == str(2**63 + 1)  # as text: a browser's integers end at 2^53
         assert "default-src 'none'" in headers["Content-Security-Policy"]
         assert _get(server, f"/state.json?seen={state['version']}")[:2] == (200, "null")
         for path in ("/secret.txt", "/../secret.txt", "/page/../../secret.txt", "//etc/passwd"):

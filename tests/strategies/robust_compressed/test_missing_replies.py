@@ -62,10 +62,10 @@ def test_a_count_is_spent_by_senders_of_garbage(nodes: int, spoilt: int) -> None
 
 
 def test_a_count_is_not_spent_by_nodes_that_fail() -> None:
-    strategy = RobustCompressed(compressor=Drive(), trim=2, filters="groups", **SAMPLING)
+    strategy = RobustCompressed(compressor=Drive(), trim=2, filters="directions", **SAMPLING)
     with pytest.raises(QuorumError, match="None of the 3 rounds"):
         strategy.start(InProcessGrid(_app(Drive(), 1, "error"), 7), to_arrays(MODEL), num_rounds=3)
-    assert {report.skipped for report in strategy.reports} == {"'groups' with trim 2 needs at least 7 updates, got 6"}
+    assert {report.skipped for report in strategy.reports} == {"'directions' with trim 2 needs at least 7 updates, got 6"}
 
 
 @pytest.mark.slow
@@ -134,17 +134,17 @@ def test_a_filter_that_would_work_against_nobody_skips_the_round() -> None:
 
 
 def test_the_report_says_that_filters_were_weakened() -> None:
-    strategy = RobustCompressed(compressor=Identity(), filters="groups", **SAMPLING)
+    strategy = RobustCompressed(compressor=Identity(), filters="directions", **SAMPLING)
     replies = answers(strategy, updates(7), Identity())
     _, metrics = strategy.aggregate_train(1, replies[:6])
-    assert strategy.reports[-1].weakened == "groups for 1 of 2"
+    assert strategy.reports[-1].weakened == "directions for 1 of 2"
     assert metrics is not None and metrics["robustcomp.weakened"] == 1
     _, metrics = strategy.aggregate_train(1, replies)
     assert strategy.reports[-1].weakened is None and metrics is not None and "robustcomp.weakened" not in metrics
 
 
 def test_weakened_filters_are_a_warning_once(caplog: pytest.LogCaptureFixture) -> None:
-    strategy = RobustCompressed(compressor=Identity(), filters="groups", **SAMPLING)
+    strategy = RobustCompressed(compressor=Identity(), filters="directions", **SAMPLING)
     replies = answers(strategy, updates(7), Identity())
     with caplog.at_level("INFO", logger="flwr"):
         for came in (6, 6, 7, 6):

@@ -12,8 +12,7 @@ from flwr.app import Error, Message
 from flwr_robustcomp.compressors import ByShape, Compressor, Drive, Identity, L1Sign, SparseTernary, TernGrad, TopK
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import FILTERS, Filter, NormClipping, Spectral, Vectors, chain
-from flwr_robustcomp.filters.base import chain_rows, trim_of
-from flwr_robustcomp.filters.vectors import agreement_of
+from flwr_robustcomp.filters.base import chain_rows
 from flwr_robustcomp.strategies import Policy, RobustCompressed
 from flwr_robustcomp.strategies.core import filtering as rule_checks
 from flwr_robustcomp.strategies.server_step import Momentum
@@ -43,7 +42,6 @@ def test_each_filter_is_the_dense_one(name: str, granularity: Any, monkeypatch: 
         dense = np.stack([q(x, compressor, i).double().numpy() for i, x in enumerate(XS)])
         vectors = known(dense, XS[0].double().numpy())
         vectors.dimension = dense.shape[1]
-        vectors.agreement = agreement_of(vectors.cosines, trim_of(rule.trim, len(dense)))
         assert np.allclose(got.numpy(), 0.5 * (chain([rule], vectors) @ dense), atol=1e-5)
     assert bool(torch.isfinite(got).all()) and float(got.abs().max()) > 0
 

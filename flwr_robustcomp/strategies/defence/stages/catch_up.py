@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 import numpy as np
-from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.arraywise.folding import Folding
 from flwr_robustcomp.compressors.by_array import ArraySum
@@ -21,8 +20,9 @@ from flwr_robustcomp.filters.similarity import EarlyMean
 from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.log import Notice
 from flwr_robustcomp.strategies.defence.notes import Directions
-from flwr_robustcomp.strategies.defence.stage import Notice, Stage, tuned
+from flwr_robustcomp.strategies.defence.stage import Arrays, Stage, tuned
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, with_momentum
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
@@ -180,7 +180,7 @@ class CatchUp(Stage):
             return bound * self.most_lag
         return bound
 
-    def save(self, state: _State) -> RecordDict:
+    def save(self, state: _State) -> Arrays:
         """Serialise the skew, the first norms and the last step for a checkpoint."""
         arrays: dict[str, object] = {"skew": state.skew}
         if state.first_norms:
@@ -189,9 +189,9 @@ class CatchUp(Stage):
             arrays |= {**state.last._asdict(), "vector": state.last.vector.dense().numpy()}
         return super().save(arrays)
 
-    def load(self, records: RecordDict) -> _State:
+    def load(self, arrays: Arrays) -> _State:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        state = super().load(records)
+        state = super().load(arrays)
         if not state:
             return _State()
         norms = state.pop("first_norms", np.zeros(0))
