@@ -39,7 +39,7 @@ from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.scenario.setup import knowledge_of
-from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS, TRIGGER
+from flwr_robustcomp.strategies.defence.measurements import OTHER_INPUTS, TRIGGER
 
 Evaluate = Callable[[int, ArrayRecord], Any]
 Train = Callable[[Message, Context], Message]
