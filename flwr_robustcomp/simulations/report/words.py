@@ -15,8 +15,8 @@ from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.seeds import partial_note
 from flwr_robustcomp.simulations.report.verdicts import Defence, Verdicts
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
-from flwr_robustcomp.strategies.finding import OTHER_INPUTS, TRIGGER
-from flwr_robustcomp.strategies.report import listed
+from flwr_robustcomp.strategies.defence.log import listed
+from flwr_robustcomp.strategies.defence.measurements import OTHER_INPUTS, TRIGGER
 
 __all__ = ["beaten_in_words", "cost_in_words", "incomparable", "join", "name_of", "summary"]
 
