@@ -25,7 +25,6 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire.downlink.records import has_downlink
 from flwr_robustcomp.wire.flower import allow_time_to_end, with_content
 from flwr_robustcomp.wire.flower.containers import content_of, record_of
-from flwr_robustcomp.wire.npy import for_numpy
 from flwr_robustcomp.wire.protocol.old_api_records import FIT_MODEL
 
 if TYPE_CHECKING:
@@ -51,21 +50,21 @@ def allow_time_to_save(context: Context) -> None:
 class Exchange:
     """A training request (``message``) and the node's reply (``answer``), as a mod sees them after training.
 
-    The fields ``received`` and ``key`` hold the name of the model's ArrayRecord in the request and in the reply. ``model`` is
-    the model that the node received, and ``layout`` gives the position of each of its arrays in the flat update vector.
+    The fields ``received`` and ``key`` hold the name of the model's ArrayRecord in the request and in the reply. ``values``
+    is the model that the node received, and ``layout`` gives the position of each of its arrays in the flat update vector.
     """
 
     message: Message  # the server's request
     answer: Message  # the node's reply, never an error; a mod rewrites its content
     received: str  # the model's key in the server's message
     key: str  # the model's key in the reply
-    model: Mapping[str, Tensor]  # w_t; shared with other nodes of the process, and not to be written to
+    values: wire.npy.DenseModel  # w_t; shared with other nodes of the process, and not to be written to
     layout: Layout
 
-    @functools.cached_property
-    def values(self) -> wire.npy.DenseModel:
-        """The received model as NumPy arrays, without a copy."""
-        return for_numpy(self.model)
+    @property
+    def model(self) -> Mapping[str, Tensor]:
+        """The received model as tensors, without a copy."""
+        return self.values.tensors
 
     @property
     def arrays(self) -> ArrayRecord:
@@ -185,14 +184,11 @@ class TrainingMod(ABC):
         chosen = chosen_keys(message.content, answer.content) if self._may_choose(message) else None
         request_key, reply_key = chosen or model_keys(received, array_records(answer.content), self.key)
         model = wire.npy.shared_model(received[request_key])
-        return Exchange(message, answer, request_key, reply_key, self._tensors(model), model.layout(self.uncompressed))
+        return Exchange(message, answer, request_key, reply_key, model, model.layout(self.uncompressed))
 
     def _may_choose(self, message: Message) -> bool:
         """Whether the app may train any of the models in a request."""
         return self.key is None and not self.needs_model
-
-    def _tensors(self, model: wire.npy.DenseModel) -> Mapping[str, Tensor]:
-        return model.tensors
 
     def concerns(self, message: Message, context: Context) -> bool:
         """Whether this mod rewrites the reply to this message; by default true for training requests."""

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
 
 import numpy as np
 
-from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values
 from flwr_robustcomp.compressors.packing.exact import (
@@ -19,7 +18,6 @@ from flwr_robustcomp.compressors.packing.exact import (
     zeros_drown_steps,
 )
 from flwr_robustcomp.compressors.packing.layout import Layout, Slot
-from flwr_robustcomp.compressors.packing.packing import Span
 
 __all__ = ["Moved", "is_non_zero"]
 
@@ -67,21 +65,3 @@ class Moved:
 
     def _values_of(self, name: str) -> tuple[Values, Values]:
         return self.values(self.slots[name])
-
-    def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
-        """Return ``spans``, the separately compressed slices of the update, with their compressors adapted to this reply.
-
-        Only `Arraywise` compressors change: they learn which arrays to send unquantised, and whether error ``feedback`` is on.
-        """
-        widths = {span.compressor.planes for span in spans if isinstance(span.compressor, Arraywise)}
-        unquantised_by_bits = {bits: self.unquantised(bits) for bits in widths}
-
-        def prepared(span: Span) -> Span:
-            if not isinstance(span.compressor, Arraywise):
-                return span
-            names = [slot.name for slot in self.layout.compressed] if span.name is None else [span.name]
-            unquantised = unquantised_by_bits[span.compressor.planes]
-            compressor = span.compressor.for_feedback() if feedback else span.compressor
-            return replace(span, compressor=compressor.with_exact(i for i, name in enumerate(names) if name in unquantised))
-
-        return [prepared(span) for span in spans]

@@ -11,10 +11,12 @@ import numpy as np
 from flwr.app import Array
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.heap import trim_heap
 from flwr_robustcomp.clients.exchange import Exchange
 from flwr_robustcomp.clients.moved import Moved, is_non_zero
 from flwr_robustcomp.clients.update import Reply, before_and_after, replied_array, tied_arrays, write_update
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
+from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import Values, narrowed, rounded
 from flwr_robustcomp.compressors.coding.zeros import write_zeros
 from flwr_robustcomp.compressors.packing.exact import (
@@ -25,6 +27,7 @@ from flwr_robustcomp.compressors.packing.exact import (
 from flwr_robustcomp.compressors.packing.layout import Slot
 from flwr_robustcomp.compressors.packing.padding import Padding, is_weight_matrix, padded_entries, padding_of
 from flwr_robustcomp.compressors.packing.untouched import IdleSlices, decaying_slices, untouched_slices
+from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.wire import npy
 
 __all__ = ["Trained"]
@@ -37,12 +40,14 @@ _READ_ONCE = 1 << 20
 class Trained:
     """The model's arrays from a training reply, split into arrays to compress and arrays to send exactly.
 
+    It holds the `Updates` of one node.
+
     Attributes
     ----------
     reply : {"weights", "update"}
         Whether the arrays hold new weights or the update.
     arrays : dict of str to Array
-        The arrays to send as a compressed update; `take_update` removes them.
+        The arrays to send as a compressed update; `take` removes them.
     buffers, exact : dict of str to Array
         New values to send uncompressed: of the configured buffers, and of further statistics found in this reply.
     tied : dict of str to str
@@ -65,6 +70,7 @@ class Trained:
     zeros: dict[str, bytes] = field(default_factory=dict)
     untouched: dict[str, IdleSlices] = field(default_factory=dict)
     _read: dict[str, tuple[Values, Values]] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _to_store: list[npy.ArrayBuffer] = field(default_factory=list, init=False, repr=False, compare=False)
 
     @classmethod
     def taken(cls, exchange: Exchange, reply: Reply, exact: dict[str, Array], *, clipped: bool) -> Self:
@@ -137,11 +143,28 @@ class Trained:
         slots = self.exchange.layout.compressed
         return {slot.name: slot for slot in slots if slot.name in self.arrays and self._has_moved(slot)}
 
-    def take_update(self, slots: Sequence[Slot], out: Values, *, keep_range: bool) -> None:
-        """Write the update of the consecutive arrays ``slots`` into the zeroed vector ``out``, and free the replied arrays.
+    def each(self) -> tuple[Self]:
+        """Return the only update."""
+        return (self,)
 
-        ``keep_range`` stops rounding of the update from turning a positive weight into zero, in arrays with no negative weight.
-        """
+    def take(self, slots: Sequence[Slot], *, keep_range: bool, will_store: bool) -> Floats:
+        """Return the update of some consecutive arrays as one row, and free the replied arrays (see `Updates.take`)."""
+        size = slots[-1].stop - slots[0].start
+        dtype = working_name(self.exchange.layout.dtype_name)
+        if will_store:
+            self._to_store.append(npy.ArrayBuffer((size,), dtype))
+            x = self._to_store[-1].view()
+        else:
+            x = np.zeros(size, dtype)
+            trim_heap(x.nbytes)
+        self._write_update(slots, x, keep_range=keep_range)
+        return x[None]
+
+    def store(self) -> list[Array]:
+        """Return the row that was taken last as a dense Array, without a copy."""
+        return [self._to_store.pop().finish()]
+
+    def _write_update(self, slots: Sequence[Slot], out: Values, *, keep_range: bool) -> None:
         first = slots[0].start
         for slot in reversed(slots):  # malloc gives memory back from the end of its heap
             if slot.name in self.arrays:

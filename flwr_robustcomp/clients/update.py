@@ -35,7 +35,6 @@ __all__ = [
     "packed_payloads",
     "packed_update",
     "read_exact",
-    "read_update",
     "replied_array",
     "replied_values",
     "tied_arrays",
@@ -70,7 +69,10 @@ def dense_update(
         If names or shapes differ from the model's.
     """
     check_names(layout, arrays)
-    x = read_update(layout, layout.compressed, model, arrays, reply)
+    x = torch.empty(layout.dim, dtype=layout.working_dtype, device="cpu")
+    for slot in layout.compressed:
+        before, after = before_and_after(as_view(model[slot.name]), arrays[slot.name], slot, reply)
+        write_update(x.numpy()[slot.start : slot.stop], before, after, reply)
     return x, {slot.name: wire.read_dense(replied_array(arrays[slot.name], slot)) for slot in layout.uncompressed}
 
 
@@ -93,30 +95,6 @@ def check_names(layout: Layout, names: Collection[str], *, partial: bool = False
     raise ConfigurationError(
         f"the reply must hold {some}the model's arrays, but it {array_differences(expected, names)}: {remedy}"
     )
-
-
-def read_update(
-    layout: Layout,
-    slots: Sequence[Slot],
-    model: Mapping[str, Tensor],
-    arrays: Mapping[str, Array],
-    reply: Reply,
-    *,
-    out: Tensor | None = None,
-) -> Tensor:
-    """Return the update of the consecutive arrays ``slots`` as one vector of at least float32, in ``out`` if given.
-
-    ``model`` holds the received weights, and ``arrays`` the reply's; an array that the reply leaves out gives zeros.
-    """
-    first = slots[0].start
-    x = torch.empty(slots[-1].stop - first, dtype=layout.working_dtype, device="cpu") if out is None else out
-    for slot in slots:
-        part = x.numpy()[slot.start - first : slot.stop - first]
-        if slot.name in arrays:
-            write_update(part, *before_and_after(as_view(model[slot.name]), arrays[slot.name], slot, reply), reply)
-        else:
-            part[...] = 0
-    return x
 
 
 def before_and_after(received: Values, replied: Array, slot: Slot, reply: Reply) -> tuple[Values, Values]:

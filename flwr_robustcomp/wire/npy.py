@@ -44,12 +44,10 @@ __all__ = [
     "ArrayBuffer",
     "DenseModel",
     "LazyArray",
-    "LazyTensors",
     "Stored",
     "each_stored",
     "float_tensors",
     "for_app",
-    "for_numpy",
     "forget_model",
     "from_arrays",
     "last_bytes",
@@ -383,22 +381,6 @@ def _stored(tensor: Tensor) -> Stored:
     return Stored((tensor.view(torch.int16) if dtype == "bfloat16" else tensor).numpy(), dtype)
 
 
-class LazyTensors(Mapping[str, "Tensor"]):
-    """A model as a mapping of tensors, which imports torch only when a tensor is accessed."""
-
-    def __init__(self, model: DenseModel) -> None:
-        self.model = model
-
-    def __getitem__(self, name: str) -> Tensor:
-        return _tensor(self.model.stored[name])
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self.model)
-
-    def __len__(self) -> int:
-        return len(self.model)
-
-
 def stored_bytes(record: ArrayRecord) -> dict[str, bytes]:
     """Return each Array's bytes by name, without a copy. Bytes are immutable, so callers can detect changes by identity."""
     return {name: array.data for name, array in record.items()}
@@ -407,13 +389,6 @@ def stored_bytes(record: ArrayRecord) -> dict[str, bytes]:
 def each_stored(record: ArrayRecord) -> Iterator[bytes]:
     """Yield each Array's bytes. A `LazyArray` is read when its turn comes."""
     return (array.data for array in record.values())
-
-
-def for_numpy(tensors: Mapping[str, Tensor]) -> DenseModel:
-    """Return a model's tensors as NumPy arrays that share their memory."""
-    if isinstance(tensors, LazyTensors):
-        return tensors.model
-    return DenseModel({name: _stored(tensor) for name, tensor in tensors.items()})
 
 
 class LazyArray(Array):

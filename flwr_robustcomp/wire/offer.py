@@ -22,6 +22,7 @@ __all__ = [
     "FOLDS",
     "KEEP",
     "READS",
+    "RESEARCH_RECORD",
     "RESUMED",
     "ROUND_RECORD",
     "TRAINING",
@@ -36,6 +37,9 @@ __all__ = [
 
 ROUND_RECORD = "robustcomp.round"
 """Name of the ConfigRecord with the server's metadata for client mods, such as the formats it decodes and the round number."""
+
+RESEARCH_RECORD = "robustcomp.estimate"
+"""Name of the ConfigRecord that a research algorithm may add to a request and its reply. The app never sees it."""
 
 READS = "robustcomp.reads"
 """Key in the server's message that lists the forms that a reply may have in this run, as comma-separated stypes."""

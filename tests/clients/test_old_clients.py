@@ -16,8 +16,8 @@ from flwr.common import Code, FitRes, Parameters, Status
 
 from flwr_robustcomp import from_arrays, to_arrays, wire
 from flwr_robustcomp.clients import ClientMomentum, CompressionMod, Scaling, SignFlip
-from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.old_api import old_client
+from flwr_robustcomp.clients.state.residual import RESIDUAL
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, Identity, L1Sign, RandomK, TopK
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
 from flwr_robustcomp.errors import ConfigurationError

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from flwr_robustcomp import CompressionMod, from_arrays, to_arrays, wire
 from flwr_robustcomp.clients import ClientMomentum, SignFlip
 from flwr_robustcomp.clients.exchange import TrainingMod
-from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.node import model_keys
+from flwr_robustcomp.clients.state.residual import RESIDUAL
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign, TopK
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError

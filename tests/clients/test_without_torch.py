@@ -3,7 +3,6 @@
 import pickle
 import subprocess
 import sys
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -77,25 +76,13 @@ def test_an_app_without_torch_trains_and_evaluates_without_it(dtype, width, bits
     assert len(replies) == 6
 
 
-class _OnTensors(CompressionMod):
-    calls = 0
-
-    def exchange(self, message, answer):
-        exchange = super().exchange(message, answer)
-        return replace(exchange, model=exchange.model | {})
-
-    def pack(self, *arguments, **options):
-        self.calls += 1
-        return super().pack(*arguments, **options)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("reply", ["weights", "update"])
 @pytest.mark.parametrize(
     "dtypes",
     [(torch.float32,), (torch.float64,), (torch.float16,), (torch.bfloat16,), (torch.bfloat16, torch.float16, torch.float64)],
 )
-def test_a_subclass_gets_tensors_and_sends_the_same_bytes(dtypes, reply):
+def test_the_update_has_the_same_bytes_when_it_is_read_whole(dtypes, reply):
     generator = torch.Generator().manual_seed(0)
     shapes = {"a": (150, 150), "frozen": (40, 40), "bn.mean": (9,), "bn.var": (9,), "moment": (2000,), "scalar": ()}
     model = {name: torch.randn(shape, generator=generator) for name, shape in shapes.items()}
@@ -108,13 +95,12 @@ def test_a_subclass_gets_tensors_and_sends_the_same_bytes(dtypes, reply):
         trained = {name: tensor * factors.get(name, 0.9) for name, tensor in from_arrays(message.content["arrays"]).items()}
         return Message(RecordDict({"arrays": to_arrays(trained), "m": MetricRecord({"num-examples": 1})}), reply_to=message)
 
-    ends, subclass = [], _OnTensors(Arraywise(), reply=reply)
-    for mod in (CompressionMod(Arraywise(), reply=reply), subclass):
-        app = ClientApp(mods=[mod])
+    ends = []
+    for report_norm in (None, 2):  # a norm needs the whole update
+        app = ClientApp(mods=[CompressionMod(Arraywise(), reply=reply, report_norm=report_norm)])
         app.train()(train)
         strategy = Settings().make_strategy(fraction_evaluate=0.0)
         arrays = strategy.start(InProcessGrid(app, 3), to_arrays(model), 2).arrays
         assert not any(report.rejected for report in strategy.reports)
         ends.append([array.data for array in arrays.values()])
-    assert subclass.calls == 6
     assert ends[0] == ends[1]

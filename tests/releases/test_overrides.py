@@ -16,6 +16,8 @@ HERE = Path(__file__).parent
 GONE = (".sparing", ".requantised", ".writer_of", ".conclude", ".handed", ".remember", ".check_shapes", "Sign.check_shape")
 """Methods outside the manual that 0.10.0 still called. For the signs, only `check_shapes` led to `check_shape`."""
 
+GONE += ("CompressionMod.pack", "CompressionMod.for_message", "CompressionMod.generator", "CompressionMod.exact_arrays")
+
 BYPASSED = ("Arraywise.accumulate", "L1Sign.accumulate", "L1Sign.columns")
 """A rule other than the plain mean gets decoded updates once arrays are clipped, and these tests subclass the mean too."""
 

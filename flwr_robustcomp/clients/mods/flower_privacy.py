@@ -63,7 +63,6 @@ def within_clip(
     model: Mapping[str, Tensor],
     x: Tensor,
     aside: Mapping[str, Tensor],
-    residual: Tensor | None,
     *,
     spans: Sequence[Span],
     rng: np.random.Generator | None,
@@ -77,18 +76,16 @@ def within_clip(
     model : mapping of str to Tensor
         The received model w_t.
     x : Tensor, shape (d,), working precision
-        The update.
+        The update, plus any error feedback residual e.
     aside : mapping of str to Tensor
         The client's new values of the arrays that travel uncompressed.
-    residual : Tensor, shape (d,), or None
-        The error feedback residual e.
     spans, rng
         The separately compressed slices with their compressors, and the generator that they will use; it is not advanced.
 
     Returns
     -------
     Tensor, shape (d,)
-        p = a (x + e) with a <= 1, such that Q(p) and the change of the uncompressed arrays have a joint norm of at most C,
+        p = a x with a <= 1, such that Q(p) and the change of the uncompressed arrays have a joint norm of at most C,
         within a millionth. The clipped excess is lost, as without compression: the next residual is p - Q(p).
 
     Raises
@@ -98,9 +95,9 @@ def within_clip(
 
     Notes
     -----
-    Flower's clipping mods bound x, but the server's noise must cover the vector that is sent. Error feedback adds e after them,
-    and an unbiased quantiser increases the norm. So the norm of Q(p) is measured by a trial compression with a copy of the
-    generator, and the bound holds for the actual payload.
+    Flower's clipping mods bound the update, but the server's noise must cover the vector that is sent. Error feedback adds e
+    after them, and an unbiased quantiser increases the norm. So the norm of Q(p) is measured by a trial compression with a copy
+    of the generator, and the bound holds for the actual payload.
     """
     moved = math.hypot(*(_distance(tensor, model[name]) for name, tensor in aside.items()))
     if moved > bound:
@@ -109,7 +106,7 @@ def within_clip(
             f"{CLIPPING_NORM} = {bound:g} of the request, got {moved:g}"
         )
     room = math.sqrt(bound**2 - moved**2)
-    p = x if residual is None else x + residual
+    p = x
     length = vector_norm(p, 2)
     for _ in range(_TRIES):
         if length > room:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, Self
 
-from flwr.app import Array, ArrayRecord, Message, RecordDict
+from flwr.app import ArrayRecord, Message, RecordDict
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.clients.state.node_vector import NodeVector
+from flwr_robustcomp.clients.uplink import Compressed, Memory
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import Part
@@ -47,11 +49,13 @@ class _Sent(TypedRecord):
 
 
 @dataclass(frozen=True)
-class KeptEstimate:
+class KeptEstimate(Memory):
     """The client's copy of the EF21 estimate g that it shares with the server at the start of a round.
 
     Attributes
     ----------
+    round_ : int
+        The round of the request.
     parts : sequence of Tensor, or None
         g, split into parts, one for each group of arrays that is processed together; None for zeros.
     name : Estimate
@@ -76,6 +80,7 @@ class KeptEstimate:
     *Cost.* One dense vector and two payloads in `Context.state`, plus h if needed; at most three vectors are hashed per round.
     """
 
+    round_: int
     parts: Sequence[Tensor] | None
     name: Estimate
     partly: Sequence[Sequence[tuple[slice, float]]]
@@ -83,15 +88,17 @@ class KeptEstimate:
     formed: list[Tensor] = field(default_factory=list)
 
     @classmethod
-    def agreed(cls, message: Message, state: RecordDict, packing: Packing, layout: Layout, parts: Sequence[Part]) -> Self:
+    def agreed(cls, message: Message, packing: Packing, state: RecordDict, layout: Layout, parts: Sequence[Part]) -> Self:
         """Rebuild the server's EF21 estimate from the node's ``state``, which is only read.
 
         The request identifies the estimate by its hash; if nothing matches, it is all zeros. The result has one piece for each
         group of arrays in ``parts``.
         """
-        asked, partly = Estimate.told_by(message), [_mended_in_part(part) for part in parts]
+        round_ = round_of(message)
+        asked = Estimate.told_by(message)
+        partly = [_mended_in_part(part) for part in parts]
         if asked is None or not asked.digest:
-            return cls(None, Estimate(), partly)
+            return cls(round_, None, Estimate(), partly)
         sizes = [part.stop - part.start for part in parts]
         before = KEPT.load_parts(state, sizes, layout.working_dtype)
         for reply in (SENT, None, _SENT_BEFORE):  # the likely one first: each costs a hash
@@ -100,29 +107,28 @@ class KeptEstimate:
                 estimate = [halved(part) for part in estimate]
             if estimate is not None and Estimate.of(estimate) == asked:
                 estimate = [part.to(layout.working_dtype) for part in estimate]
-                return cls(estimate, asked, partly, FORMED.load_parts(state, sizes, layout.working_dtype))
-        return cls(None, Estimate(digest=asked.digest, anew=True), partly)
+                return cls(round_, estimate, asked, partly, FORMED.load_parts(state, sizes, layout.working_dtype))
+        return cls(round_, None, Estimate(digest=asked.digest, anew=True), partly)
 
-    def difference(self, x: Tensor, part: int) -> Tensor:
-        """Return what EF21 compresses: the update x minus the estimate g, computed in place in x.
+    def correct(self, x: Tensor, index: int) -> None:
+        """Subtract the estimate g from the update x, in place.
 
-        x covers only group number ``part`` of the model's arrays. For an unbiased compressor the result is x - h - a (g - h),
+        x covers only group number ``index`` of the model's arrays. For an unbiased compressor the result is x - h - a (g - h),
         as in DASHA, where h is the previous update and a in (0, 1] depends on the compressor's variance.
         """
-        g = None if self.parts is None else self.parts[part]
+        g = None if self.parts is None else self.parts[index]
         if any(self.partly):
             self.formed.append(x.clone())
         if g is not None:
             x.sub_(g)
-        for local_span, a in self.partly[part]:
+        for local_span, a in self.partly[index]:
             if g is None:  # take h = x: Q of the whole update would add a large, slowly corrected error
                 x[local_span] *= a
             elif self.last is not None:
-                x[local_span] += (1 - a) * (g[local_span] - self.last[part][local_span])
-        return x
+                x[local_span] += (1 - a) * (g[local_span] - self.last[index][local_span])
 
-    def keep(self, sent: Mapping[str, Array], round_: int, content: RecordDict, state: RecordDict) -> None:
-        """Store the EF21 estimate and the compressed update ``sent`` in ``state``; put the estimate's hash in the reply."""
+    def keep(self, compressed: Compressed, content: RecordDict, state: RecordDict) -> None:
+        """Store the EF21 estimate and the compressed update in ``state``; put the estimate's hash in the reply."""
         content[ESTIMATE] = self.name.record()
         for vector, parts in ((KEPT, self.parts), (FORMED, self.formed)):
             state.pop(vector.record, None)
@@ -131,8 +137,8 @@ class KeptEstimate:
         for end in ("", _ROUND):
             if (last := state.get(SENT + end)) is not None:
                 state[_SENT_BEFORE + end] = last
-        state[SENT] = ArrayRecord(dict(sent))
-        state[SENT + _ROUND] = _Sent(round=round_).record()
+        state[SENT] = ArrayRecord(compressed.arrays)
+        state[SENT + _ROUND] = _Sent(round=self.round_).record()
 
 
 def _mended_in_part(part: Part) -> list[tuple[slice, float]]:

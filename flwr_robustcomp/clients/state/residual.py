@@ -8,22 +8,23 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
-import numpy as np
+from flwr.app import RecordDict
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.state.node_vector import NodeVector
-from flwr_robustcomp.compressors import Arraywise, Compressor, Identity, Payload
+from flwr_robustcomp.clients.uplink import Compressed, Memory
+from flwr_robustcomp.compressors import Arraywise, Compressor, Identity
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.ops.norms import array_norm
-from flwr_robustcomp.compressors.packing.layout import Slot
-from flwr_robustcomp.compressors.packing.packing import Span, compress_rows
+from flwr_robustcomp.compressors.packing.layout import Layout, Slot
+from flwr_robustcomp.compressors.packing.packing import Part
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["RESIDUAL", "compress_with_feedback", "feedback_helps", "hold_back"]
+__all__ = ["RESIDUAL", "Residual", "feedback_helps"]
 
 RESIDUAL = NodeVector("robustcomp.residual", "e", "Residual")
 """The state entry for the error feedback residual e, which a node keeps between rounds."""
@@ -45,54 +46,39 @@ def feedback_helps(compressors: Iterable[Compressor]) -> bool:
     return bool(lossy) and all(q.contracts and not q.unbiased for q in lossy)
 
 
-def compress_with_feedback(
-    rows: Tensor,
-    residuals: Sequence[Tensor | None],
-    spans: Sequence[Span],
-    rngs: Sequence[np.random.Generator | None],
-    *,
-    in_place: bool = False,
-) -> tuple[list[tuple[Payload, ...]], Tensor]:
-    """Compress the updates of k nodes with error feedback; return the payloads and the new residuals.
+class Residual(Memory):
+    """Error feedback: a node compresses p = x + e, and keeps e' = p - Q(p). So sent + e' = x + e, to the rounding of a sum."""
 
-    Parameters
-    ----------
-    rows : Tensor, shape (k, d)
-        The updates x. They become p = x + e in place.
-    residuals : sequence of Tensor, shape (d,), or None; k of them
-        The residuals e from earlier rounds; None means zero.
-    spans : sequence of Span
-        The slices of a row that are compressed separately, each with its compressor.
-    rngs : sequence of numpy.random.Generator or None; k of them
-        For randomized compressors.
-    in_place : bool
-        Whether to overwrite the rows with the new residuals e', if the caller does not need p.
+    keeps_error: ClassVar[bool] = True
 
-    Returns
-    -------
-    payloads : list of tuple of Payload
-        Q(p) of each node, one payload for each slice in ``spans``.
-    residuals : Tensor, shape (k, d)
-        e' = p - Q(p), so that sent + e' = x + e to the rounding of one addition.
-    """
-    for row, residual in zip(rows, residuals, strict=True):
-        if residual is not None:
-            row.add_(residual)
-    payloads = compress_rows(rows, spans, rngs)
-    dropped = rows if in_place else rows.clone()
-    for i, span in enumerate(spans):
-        span.compressor.subtract(dropped[:, span.start : span.stop], [packed[i] for packed in payloads])
-    return payloads, dropped
+    def __init__(self, state: RecordDict, layout: Layout, parts: Sequence[Part]) -> None:
+        self._parts = parts
+        self._residuals = RESIDUAL.load_parts(state, [part.stop - part.start for part in parts], layout.working_dtype)
+        self._held: Tensor | None = None
+
+    def correct(self, x: Tensor, index: int) -> None:
+        """Add the residual e to the update x, except in the arrays whose update is zero."""
+        if self._residuals is not None:
+            due, self._held = _hold_back(x, self._residuals[index], self._parts[index].slots)
+            x.add_(due)
+
+    def complete(self, error: Tensor) -> None:
+        """Add what `correct` has held back to the new residual."""
+        if self._held is not None:
+            error.add_(self._held)
+        self._held = None
+
+    def keep(self, compressed: Compressed, content: RecordDict, state: RecordDict) -> None:
+        """Store the new residual."""
+        state[RESIDUAL.record] = RESIDUAL.record_of(compressed.errors)
 
 
-def hold_back(x: Tensor, residual: Tensor | None, slots: Sequence[Slot]) -> tuple[Tensor | None, Tensor | None]:
-    """Split an error feedback residual into (what to add to the update x now, what to keep for later); None means zero.
+def _hold_back(x: Tensor, residual: Tensor, slots: Sequence[Slot]) -> tuple[Tensor, Tensor | None]:
+    """Split a residual into what to add to the update x now, and what to keep for later, if anything.
 
     An array's residual is kept while its update is zero, because the array is frozen or left out of the reply. ``slots`` locate
     the consecutive arrays that x and ``residual`` cover.
     """
-    if residual is None:
-        return None, None
     places = (slice(slot.start - slots[0].start, slot.stop - slots[0].start) for slot in slots)
     idle = [place for place in places if _is_zero(x.numpy()[place]) and not _is_zero(residual.numpy()[place])]
     if not idle:

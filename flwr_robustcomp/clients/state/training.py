@@ -14,13 +14,14 @@ from collections.abc import Iterator
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, RecordDict
 
+from flwr_robustcomp.clients import research
 from flwr_robustcomp.wire.flower.containers import config_in
 from flwr_robustcomp.wire.npy import stored_bytes
 from flwr_robustcomp.wire.offer import BRANCH, RESUMED, TRAINING, offered
 
 __all__ = ["RUN", "in_training", "is_inherited", "note_run", "remember_model"]
 
-_OF_ONE_TRAINING = ("robustcomp.residual", "robustcomp.momentum", "robustcomp.page", "robustcomp.estimate")
+_OF_ONE_TRAINING = ("robustcomp.residual", "robustcomp.momentum", *research.STATE_PREFIXES)
 """Name prefixes of the node's state records that are deleted when training restarts. Its model copy and privacy budget stay."""
 
 RUN = "robustcomp.run"

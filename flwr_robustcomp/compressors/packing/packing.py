@@ -31,6 +31,7 @@ from flwr_robustcomp.compressors.packing.layout import (
     checked_patterns,
     shared_layout,
 )
+from flwr_robustcomp.compressors.payload import torch_dtype
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
 
@@ -223,10 +224,10 @@ class Packing:
             return prepared[id(compressor)]
 
         if self.granularity == "model" and isinstance(choice, Compressor):
-            return (Span(None, (layout.dim,), layout.dtype, 0, layout.dim, prepare(choice)),)
-        per_array = [_compressor_of(choice, slot.name, slot.shape) for slot in layout.compressed]
+            return (Span(None, (layout.dim,), layout.dtype_name, 0, layout.dim, prepare(choice)),)
+        per_array = [_compressor_of(choice, slot.name, slot.sides) for slot in layout.compressed]
         return tuple(
-            Span(slot.name, tuple(slot.shape), slot.dtype, slot.start, slot.stop, prepare(compressor))
+            Span(slot.name, slot.sides, slot.dtype_name, slot.start, slot.stop, prepare(compressor))
             for slot, compressor in zip(layout.compressed, per_array, strict=True)
         )
 
@@ -308,10 +309,15 @@ class Span:
 
     name: str | None
     shape: tuple[int, ...]
-    dtype: torch.dtype
+    dtype_name: str
     start: int
     stop: int
     compressor: Compressor
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """The torch dtype."""
+        return torch_dtype(self.dtype_name)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import functools
 import itertools
-import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import cast
 
 import torch
-from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from torch import Tensor
 
@@ -32,13 +31,12 @@ from flwr_robustcomp.clients.incoming import ARRAYS, Received, Unreadable, bundl
 from flwr_robustcomp.clients.mods.momentum import MOMENTUM
 from flwr_robustcomp.clients.moved import Moved, is_non_zero
 from flwr_robustcomp.clients.node import clipping_norm, is_training, round_of
-from flwr_robustcomp.clients.state.residual import RESIDUAL, hold_back
 from flwr_robustcomp.clients.state.training import is_inherited, note_run
+from flwr_robustcomp.clients.uplink import Compressed, Sender, Uplink, compress_updates
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
+from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import BAND, Values, as_numpy, as_view
 from flwr_robustcomp.compressors.packing.layout import Layout, Slot
-from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, Span
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, mark
 from flwr_robustcomp.simulations.problems import Relabel
@@ -47,7 +45,6 @@ from flwr_robustcomp.simulations.scenario.setup import Setup, setup_of
 from flwr_robustcomp.wire.downlink.records import HELD, has_downlink
 from flwr_robustcomp.wire.flower.containers import content_of, record_of
 from flwr_robustcomp.wire.protocol import client_momentum
-from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = ["Batch", "BatchClientApp", "train_batch"]
 
@@ -78,16 +75,17 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
 
     Batching does not support:
 
-    - evaluation, replies of weights, attacks after compression, a clipping norm, or EF21 estimates on the server;
+    - evaluation, replies of weights, attacks after compression, a clipping norm, or a research algorithm's requests;
     - uncompressed buffers, non-finite updates, or a compressed global model that a node cannot decode;
-    - nodes that hold state from an earlier run, or a run that has restarted training or been rolled back;
-    - the compressor `Arraywise` on a model so large that a node encodes it in groups of arrays.
+    - nodes that hold state from an earlier run, or a run that has restarted training or been rolled back.
     """
     setup = setup_of(contexts[0].run_config)
     mods = _mods(setup)
     content = messages[0].content
     starts_afresh = any(wire.offer.offered(content, key) for key in (wire.offer.TRAINING, wire.offer.BRANCH))
-    if ESTIMATE in content or starts_afresh or any(map(is_inherited, contexts)) or clipping_norm(messages[0]) is not None:
+    if starts_afresh or any(map(is_inherited, contexts)):
+        return None
+    if wire.offer.RESEARCH_RECORD in content or clipping_norm(messages[0]) is not None:
         return None
     arrived = _received(content, contexts)
     if arrived is None:
@@ -97,31 +95,29 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
         return None
     model = wire.shared_tensors(record)
     layout = mods.compression.packing.layout(model)
-    is_arraywise = isinstance(mods.compression.packing.compressor, Arraywise)
-    if layout.uncompressed or (is_arraywise and len(blocks_of(layout.shapes).groups) > 1):
+    if layout.uncompressed:
         return None
-    replies: list[Message] = []
-    states: list[_States] = []
+    uplink = mods.compression.uplink(messages[0])
+    compressed: list[Compressed] = []
+    states: list[RecordDict] = []
     size = min(len(messages), max(1, _CHUNK_ENTRIES // layout.dim))
     buffer = torch.empty(size, layout.dim, dtype=layout.working_dtype, device="cpu")  # reused, so that it stays in the cache
     for start in range(0, len(messages), size):
-        now = slice(start, start + size)
-        rows = buffer[: len(messages[now])]
+        chunk = contexts[start : start + size]
+        rows = buffer[: len(chunk)]
         try:
-            answered, kept_by_each = _answer(setup, mods, model, layout, messages[now], contexts[now], rows, arrived[now])
+            states += _train(setup, mods, model, layout, uplink.round_, chunk, rows)
+            senders = [mods.compression.sender(uplink, context) for context in chunk]
+            compressed += _compress(uplink, model, layout, rows.numpy(), senders)
         except ConfigurationError:  # the compressor rejected a non-finite update
             return None
-        replies += answered
-        states += kept_by_each
+    nodes = zip(messages, contexts, compressed, states, arrived, strict=True)
+    replies = [_reply(setup, mods, *node) for node in nodes]
     # Store state last: a failed batch is retried node by node, and no update may count twice.
     for context, kept in zip(contexts, states, strict=True):
         context.state.update(kept)
         note_run(context)
     return replies
-
-
-_States = dict[str, ArrayRecord | ConfigRecord]
-"""The records to store in a node's `Context.state` for the next round."""
 
 
 def _received(content: RecordDict, contexts: Sequence[Context]) -> list[Received | None] | None:
@@ -157,25 +153,18 @@ class _Mods:
     privacy: LocalPrivacy | None
 
 
-def _answer(
+def _train(
     setup: Setup,
     mods: _Mods,
     model: dict[str, Tensor],
     layout: Layout,
-    messages: Sequence[Message],
+    server_round: int,
     contexts: Sequence[Context],
     rows: Tensor,
-    arrived: Sequence[Received | None],
-) -> tuple[list[Message], list[_States]]:
-    """Train k nodes and compress their updates; return their replies and the records to store in each node's state.
-
-    ``rows``, shape (k, d), is a scratch buffer for the updates. ``arrived`` holds each node's decoding of the global model, or
-    None if that came uncompressed. Raises `ConfigurationError` for a non-finite update.
-    """
-    seed, server_round = setup.scenario.seed, round_of(messages[0])
-    compression, attack = mods.compression, mods.attack
+) -> list[RecordDict]:
+    """Write the updates of k nodes, ready to be compressed, into ``rows``, shape (k, d); return the records to store."""
     partitions = [int(context.node_config["partition-id"]) for context in contexts]
-    states: list[_States] = [{} for _ in contexts]
+    states: list[RecordDict] = [content_of({}) for _ in contexts]
     _gradients(setup, mods, model, layout, partitions, server_round, rows)
     if (privacy := mods.privacy) is not None:
         for kept, context in zip(states, contexts, strict=True):
@@ -184,59 +173,39 @@ def _answer(
     if mods.momentum is not None:
         for kept, momentum in zip(states, mods.momentum.mix(rows, [context.state for context in contexts]), strict=True):
             kept[MOMENTUM.record] = momentum
-    if isinstance(attack, UpdateAttack):
-        attack.falsify(rows, partitions, server_round, seed)
-    packing, feedback = compression.for_message(messages[0])
-    randomized = compression.packing.randomized
-    rngs = [compression.generator(seed, server_round, p) if randomized else None for p in partitions]
-    split = [
-        hold_back(row, RESIDUAL.load(context.state, layout.dim, rows.dtype), layout.compressed)
-        for row, context in (zip(rows, contexts, strict=True) if feedback else ())
-    ]
-    residuals = [residual for residual, _ in split]
-
-    tells_release = wire.release.is_asked(messages[0].content)
-    bundles = reads_bundles(messages[0].content)
-    replies, order = [], compression.report_norm
-    for run, spans in _prepared(packing.spans(layout, server_round), layout, model, rows, feedback=feedback):
-        packed = compression.pack(rows[run], residuals[run] or None, spans, rngs[run])
-        for j, i in enumerate(range(run.start, run.stop)):
-            if packed.residuals is not None:
-                residual, (_, held) = packed.residuals[j], split[i]
-                states[i][RESIDUAL.record] = RESIDUAL.kept(residual if held is None else residual + held)
-            records: dict[str, ConfigRecord] = {}
-            if privacy is not None:
-                records.update(privacy.account(privacy.cost * cast(int, states[i][privacy.record]["replies"])))
-            if mods.momentum is not None:
-                records.update(client_momentum.declaration(mods.momentum.beta))
-            if order is not None:
-                records[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(order): packed.norms[j]})
-            if (received := arrived[i]) is not None:
-                records[HELD] = received.acknowledgement()
-                states[i].update(received.kept)  # last, as the mod does
-            arrays = record_of(
-                (span.name or wire.MODEL_ARRAY, wire.pack(payload, span.compressor))
-                for span, payload in zip(spans, packed.payloads[j], strict=True)
-            )
-            metrics = MetricRecord({"num-examples": setup.problem.num_examples(partitions[i])})
-            if packed.deltas and math.isfinite(packed.deltas[j]):
-                metrics[DELTA_METRIC] = packed.deltas[j]
-            reply = Message(content_of({"arrays": arrays, "metrics": metrics, **records}), reply_to=messages[i])
-            if tells_release:
-                wire.release.answer(reply.content)
-            if bundles:
-                bundle_reply(reply)
-            if isinstance(attack, Accomplice) and attack.lies(partitions[i], server_round, seed):
-                mark(reply, partitions[i])
-            replies.append(reply)
-    return replies, states
+    if isinstance(mods.attack, UpdateAttack):
+        mods.attack.falsify(rows, partitions, server_round, setup.scenario.seed)
+    return states
 
 
-def _prepared(
-    spans: Sequence[Span], layout: Layout, model: dict[str, Tensor], rows: Tensor, *, feedback: bool
-) -> Iterator[tuple[slice, Sequence[Span]]]:
-    """Yield runs of the updates ``rows`` to compress together, each with `Moved.prepare` of the ``spans``."""
-    slots = layout.compressed if any(isinstance(span.compressor, Arraywise) for span in spans) else ()
+class _Rows:
+    """The `Updates` of k nodes, as the rows of a matrix."""
+
+    def __init__(self, moved: Moved, rows: Floats) -> None:
+        self.moved = moved
+        self._rows = rows
+        self._taken = rows
+
+    def each(self) -> Iterator[_Rows]:
+        """Yield each row by itself."""
+        return (_Rows(self.moved, row[None]) for row in self._rows)
+
+    def take(self, slots: Sequence[Slot], *, keep_range: bool, will_store: bool) -> Floats:
+        """Return a view of the columns of some consecutive arrays. A gradient has no range to keep."""
+        self._taken = self._rows[:, slots[0].start : slots[-1].stop]
+        return self._taken
+
+    def store(self) -> list[Array]:
+        """Return a copy of each row that was taken last."""
+        return [wire.to_array(row) for row in self._taken]
+
+
+def _compress(
+    uplink: Uplink, model: dict[str, Tensor], layout: Layout, rows: Floats, senders: Sequence[Sender]
+) -> list[Compressed]:
+    """Compress the updates ``rows``, in runs of those that have moved the same arrays. Only `Arraywise` asks for that."""
+    has_arraywise = any(isinstance(compressor, Arraywise) for compressor in uplink.packing.compressors)
+    slots = layout.compressed if has_arraywise else ()
 
     def moved_in(row: Values) -> dict[str, Slot]:
         return {slot.name: slot for slot in slots if is_non_zero(row[slot.start : slot.stop])}
@@ -246,12 +215,48 @@ def _prepared(
         return before, before
 
     step = max(1, BAND // layout.dim)  # so that the updates stay in the cache until their error is measured
-    stop = 0
-    for moved, alike in itertools.groupby(rows.numpy(), moved_in):
-        first, stop = stop, stop + len([*alike])
-        prepared = Moved(layout, moved, values).prepare(spans, feedback=feedback)
+    compressed: list[Compressed] = []
+    for moved_slots, alike in itertools.groupby(rows, moved_in):
+        first = len(compressed)
+        stop = first + len([*alike])
+        moved = Moved(layout, moved_slots, values)
+        parts = uplink.parts(moved)
         for start in range(first, stop, step):
-            yield slice(start, min(start + step, stop)), prepared
+            run = slice(start, min(start + step, stop))
+            compressed += compress_updates(uplink, parts, _Rows(moved, rows[run]), senders[run])
+    return compressed
+
+
+def _reply(
+    setup: Setup,
+    mods: _Mods,
+    message: Message,
+    context: Context,
+    compressed: Compressed,
+    kept: RecordDict,
+    received: Received | None,
+) -> Message:
+    """Return a node's reply, and complete the records that are ``kept`` for its state. ``received`` is None if dense."""
+    partition = int(context.node_config["partition-id"])
+    records: dict[str, ConfigRecord] = {}
+    if (privacy := mods.privacy) is not None:
+        records.update(privacy.account(privacy.cost * cast(int, kept[privacy.record]["replies"])))
+    if mods.momentum is not None:
+        records.update(client_momentum.declaration(mods.momentum.beta))
+    metrics = MetricRecord({"num-examples": setup.problem.num_examples(partition)})
+    content = content_of({"arrays": record_of(compressed.arrays.items()), "metrics": metrics, **records})
+    compressed.finish(content, kept)
+    if received is not None:
+        content[HELD] = received.acknowledgement()
+        kept.update(received.kept)
+    reply = Message(content, reply_to=message)
+    if wire.release.is_asked(message.content):
+        wire.release.answer(reply.content)
+    if reads_bundles(message.content):
+        bundle_reply(reply)
+    if isinstance(mods.attack, Accomplice) and mods.attack.lies(partition, round_of(message), setup.scenario.seed):
+        mark(reply, partition)
+    return reply
 
 
 def _gradients(

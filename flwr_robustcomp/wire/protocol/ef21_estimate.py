@@ -25,6 +25,7 @@ from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.coding.values import values_in_bytes
 from flwr_robustcomp.compressors.packing.packing import Span, decompress_spans
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.wire.offer import RESEARCH_RECORD
 from flwr_robustcomp.wire.typed_record import TypedRecord
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ESTIMATE", "Estimate", "halved", "mended", "moved"]
 
-ESTIMATE = "robustcomp.estimate"
+ESTIMATE = RESEARCH_RECORD
 """Name of the ConfigRecord, in requests and replies, that holds the digest of an EF21 estimate."""
 
 

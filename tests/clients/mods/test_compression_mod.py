@@ -13,7 +13,7 @@ from flwr.clientapp import ClientApp
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients import CompressionMod
-from flwr_robustcomp.clients.mods.compression import RESIDUAL
+from flwr_robustcomp.clients.state.residual import RESIDUAL
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.compressors import QSGD, Arraywise, Compressor, Identity, L1Sign, RandomK, Sign, TopK
 from flwr_robustcomp.compressors.ops.norms import vector_norm

@@ -10,7 +10,7 @@ from flwr.app import Message
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients import CompressionMod, SignFlip
-from flwr_robustcomp.clients.mods.compression import RESIDUAL
+from flwr_robustcomp.clients.state.residual import RESIDUAL
 from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, RandomK, TopK
 from flwr_robustcomp.compressors.payload import working_dtype
 from tests.compressors.samples import DTYPE_LIST

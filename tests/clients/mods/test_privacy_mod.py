@@ -15,7 +15,6 @@ from flwr.clientapp.typing import ClientAppCallable, Mod
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from flwr_robustcomp.clients.mods.compression import compress_with_feedback
 from flwr_robustcomp.clients.mods.flower_privacy import check_mod_order, within_clip
 from flwr_robustcomp.clients.node import clipping_norm
 from flwr_robustcomp.compressors import (
@@ -60,7 +59,7 @@ def asked(clip: Any = None) -> Message:
 def spans_of(compressor: Compressor, granularity: Any = "model") -> list[Span]:
     """Return the spans of the model, each with this very compressor."""
     slots = LAYOUT.compressed if granularity == "array" else [Slot("", (LAYOUT.dim,), LAYOUT.dtype_name, 0, LAYOUT.dim)]
-    return [Span(slot.name or None, tuple(slot.shape), slot.dtype, slot.start, slot.stop, compressor) for slot in slots]
+    return [Span(slot.name or None, slot.sides, slot.dtype_name, slot.start, slot.stop, compressor) for slot in slots]
 
 
 def sent(x: torch.Tensor, spans: list[Span], seed: int) -> float:
@@ -85,10 +84,10 @@ def test_what_is_sent_is_no_longer_than_the_clip(compressor: Compressor) -> None
         x *= scale / float(x.norm())
         e = None if residual is None else residual * torch.from_numpy(rng.standard_normal(LAYOUT.dim)).float()
         draws, spans = np.random.default_rng(seed), spans_of(compressor.for_round(1), granularity)
-        p = within_clip(clip, MODEL, x, {}, e, spans=spans, rng=draws)
+        total = x if e is None else x + e
+        p = within_clip(clip, MODEL, total, {}, spans=spans, rng=draws)
         assert draws.bit_generator.state == np.random.default_rng(seed).bit_generator.state  # left as it was
         assert sent(p, spans, seed) <= clip * (1 + 1e-5)
-        total = x if e is None else x + e
         factor = float(p.norm()) / max(float(total.norm()), 1e-30)
         assert factor <= 1 + 1e-6 and torch.allclose(p, factor * total, rtol=1e-3, atol=1e-5 * float(total.abs().max()))
 
@@ -97,7 +96,7 @@ def test_what_is_sent_is_no_longer_than_the_clip(compressor: Compressor) -> None
 
 def test_what_is_short_enough_is_compressed_as_it_is() -> None:
     x = torch.ones(LAYOUT.dim)
-    p = within_clip(1e6, MODEL, x, {}, None, spans=spans_of(QSGD(2)), rng=np.random.default_rng(0))
+    p = within_clip(1e6, MODEL, x, {}, spans=spans_of(QSGD(2)), rng=np.random.default_rng(0))
     assert torch.equal(p, x)
 
 
@@ -106,13 +105,15 @@ def test_error_feedback_after_clipping_alone_is_too_long_and_its_residual_stays_
     spans = spans_of(compressor)
     direction = torch.from_numpy(np.random.default_rng(0).standard_normal(LAYOUT.dim)).float()
     x = direction / direction.norm()  # clipped by Flower's mod already
-    bare, kept = None, None
+    bare = kept = torch.zeros_like(x)
     longest = {"bare": 0.0, "kept": 0.0}
     for _ in range(rounds):
-        ((payload,),), (bare,) = compress_with_feedback(x[None].clone(), [bare], spans, [None])
+        payload = compressor.compress(x + bare)
+        bare = x + bare - compressor.decompress(payload)
         longest["bare"] = max(longest["bare"], compressor.norm(payload))
-        p = within_clip(clip, MODEL, x, {}, kept, spans=spans, rng=None)
-        ((payload,),), (kept,) = compress_with_feedback(p[None].clone(), [None], spans, [None])
+        p = within_clip(clip, MODEL, x + kept, {}, spans=spans, rng=None)
+        payload = compressor.compress(p)
+        kept = p - compressor.decompress(payload)
         longest["kept"] = max(longest["kept"], compressor.norm(payload))
         assert float(kept.norm()) <= float(p.norm())
     assert longest["bare"] > 1.5 * clip and longest["kept"] <= clip * (1 + 1e-6)
@@ -122,10 +123,10 @@ def test_uncompressed_arrays_count() -> None:
     x = 10 * torch.ones(LAYOUT.dim)
     model = {**MODEL, "mean": torch.zeros(4)}
     aside = {"mean": torch.tensor([0.0, 3.0, 0.0, 0.0])}
-    p = within_clip(5.0, model, x, aside, None, spans=spans_of(Identity()), rng=None)
+    p = within_clip(5.0, model, x, aside, spans=spans_of(Identity()), rng=None)
     assert float(p.norm()) == pytest.approx(4.0, rel=1e-5)
     with pytest.raises(ConfigurationError, match=r"\(mean\) must move by at most the clipping_norm = 2 of the request, got 3"):
-        within_clip(2.0, model, x, aside, None, spans=spans_of(Identity()), rng=None)
+        within_clip(2.0, model, x, aside, spans=spans_of(Identity()), rng=None)
 
 
 def test_a_compressor_that_does_not_scale_is_refused() -> None:
@@ -133,7 +134,7 @@ def test_a_compressor_that_does_not_scale_is_refused() -> None:
     with pytest.raises(
         ConfigurationError, match=r"compressor must send at most the clipping_norm = 0\.5 .* Sign.* sends 4\.79"
     ):
-        within_clip(0.5, MODEL, x, {}, None, spans=spans_of(Sign()), rng=None)
+        within_clip(0.5, MODEL, x, {}, spans=spans_of(Sign()), rng=None)
 
 
 @pytest.mark.parametrize("clip", [0.0, -1.0, math.inf, math.nan, "1", True])

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from flwr_robustcomp import CompressionMod, NormThreshold, from_arrays, to_arrays, wire
-from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.node import round_of
+from flwr_robustcomp.clients.state.residual import RESIDUAL
 from flwr_robustcomp.compressors import QSGD, Compressor, L1Sign, TopK
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations import InProcessGrid

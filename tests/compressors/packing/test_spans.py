@@ -11,7 +11,7 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, Payload, RandomK, Sign, SparseTernary, TopK
 from flwr_robustcomp.compressors.packing.packing import Span, compress_rows, decompress_rows, measured_deltas
-from flwr_robustcomp.compressors.payload import working_dtype
+from flwr_robustcomp.compressors.payload import dtype_name, working_dtype
 from tests.compressors.samples import gaussian, rng
 
 SOME = [
@@ -30,7 +30,7 @@ SOME = [
 
 def _packed(rows: Tensor, compressor: Compressor, cuts: tuple[int, ...] = ()) -> tuple[list[tuple[Payload, ...]], list[Span]]:
     ends = [0, *cuts, rows.shape[1]]
-    spans = [Span(None, (b - a,), rows.dtype, a, b, compressor) for a, b in itertools.pairwise(ends)]
+    spans = [Span(None, (b - a,), dtype_name(rows.dtype), a, b, compressor) for a, b in itertools.pairwise(ends)]
     return compress_rows(rows, spans, [rng(i) for i in range(len(rows))]), spans
 
 
