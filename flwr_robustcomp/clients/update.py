@@ -158,16 +158,15 @@ def replied_array(array: Array, slot: Slot) -> Array:
 def read_exact(layout: Layout, model: npy.DenseModel, arrays: Mapping[str, Array]) -> dict[str, Array]:
     """Return the replied arrays that must be sent uncompressed, although the configuration would compress them.
 
-    These are running statistics, and arrays that start at infinity and then change, such as the range of a quantisation
-    observer: no difference can express that change.
+    These are the model's `Roles.buffers`, except the open ranges that have stayed open.
     """
 
     def leaves_infinity(slot: Slot) -> bool:
         return not np.array_equal(np.isfinite(model.views[slot.name]), np.isfinite(replied_values(arrays[slot.name], slot)))
 
-    candidates = model.statistics | model.unbounded
-    replied = (slot for slot in layout.compressed if slot.name in candidates and slot.name in arrays)
-    return {s.name: replied_array(arrays[s.name], s) for s in replied if s.name in model.statistics or leaves_infinity(s)}
+    roles = model.roles
+    replied = (slot for slot in layout.compressed if slot.name in roles.buffers and slot.name in arrays)
+    return {s.name: replied_array(arrays[s.name], s) for s in replied if s.name in roles.statistics or leaves_infinity(s)}
 
 
 def tied_arrays(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str, Array]) -> dict[str, str]:

@@ -18,7 +18,6 @@ from flwr.app import Array, ArrayRecord
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, narrowed, numpy_dtype, widened
-from flwr_robustcomp.compressors.packing.exact import statistics_of
 from flwr_robustcomp.compressors.packing.layout import (
     COMPLEX,
     INTEGERS,
@@ -29,6 +28,7 @@ from flwr_robustcomp.compressors.packing.layout import (
     shared_layout,
     to_floats,
 )
+from flwr_robustcomp.compressors.packing.roles import Roles
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.wire.arrays import array_of
@@ -223,14 +223,9 @@ class DenseModel(Mapping[str, Values]):
         return {name: stored.view for name, stored in self.stored.items()}
 
     @cached_property
-    def statistics(self) -> set[str]:
-        """The names of the arrays that look like running statistics (`statistics_of`)."""
-        return statistics_of(self.views)
-
-    @cached_property
-    def unbounded(self) -> set[str]:
-        """The names of the vectors and scalars that hold an infinity or a NaN."""
-        return {name for name, view in self.views.items() if view.ndim < 2 and not np.isfinite(view).all()}
+    def roles(self) -> Roles:
+        """The roles of the arrays."""
+        return Roles(self.views)
 
     def layout(self, uncompressed: tuple[str, ...]) -> Layout:
         """Return the model's layout, if the arrays that match these patterns are not compressed."""

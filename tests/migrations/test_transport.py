@@ -127,7 +127,7 @@ def test_frozen_rows_that_a_release_has_rounded_become_exact():
     copies = {name: nearest(array) for name, array in model.items()}
     copies["w"][:10] += 0.1  # these rows train
     ring = DeltaBuffer(Downlink())
-    ring.follow(wire.shared_tensors(record(copies)), None, 0, (), {})
+    ring.follow(wire.npy.shared_model(record(copies)), None, 0, (), {})
     state, first = ring.save(), ring.held
     state[CHECKSUMS] = ConfigRecord({"format": 2, "lossy": [*model], "rounded_at": 1, "frozen_rounded": True})
     upgrade_transport({"strategy": state, "model": RecordDict({"arrays": record(model)})}, {})
@@ -141,7 +141,7 @@ def test_frozen_rows_that_a_release_has_rounded_become_exact():
 def test_a_node_whose_change_is_no_longer_read_gets_the_model_and_the_next_one_its_change():
     ring = DeltaBuffer(Downlink())
     for seed in range(3):
-        ring.follow(wire.shared_tensors(record({"w": noise(seed)})), None, 2**30, {1}, {})
+        ring.follow(wire.npy.shared_model(record({"w": noise(seed)})), None, 2**30, {1}, {})
     state = ring.save()
     state[CHECKSUMS] = ConfigRecord({"format": 2})
     state[CHANGES]["2:w"] = Array("float32", noise(0).shape, "robustcomp/rounded/1", b"\2" + zlib.compress(b""))

@@ -18,7 +18,6 @@ from flwr_robustcomp.clients.node import array_records, is_training, partition_o
 from flwr_robustcomp.clients.state.folder import OPEN_FOLDER
 from flwr_robustcomp.clients.state.privacy_ledger import ledgers_of, spend
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, with_update
-from flwr_robustcomp.compressors.packing.exact import statistics_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.privacy import noise_for, privacy_spent
 from flwr_robustcomp.randomness import generator, secret_gaussians
@@ -221,12 +220,10 @@ class LocalPrivacy(TrainingMod):
 
 def _keep_variances_positive(x: Tensor, exchange: Exchange) -> None:
     """Leave a running variance as it was where the noisy update x would make it negative; this costs no privacy."""
-    statistics = statistics_of(exchange.model)
     for slot in exchange.layout.compressed:
-        before, step = exchange.model[slot.name].reshape(-1), x[slot.start : slot.stop]
-        may_be_variance = slot.name.endswith("running_var") or (slot.name in statistics and "mean" not in slot.name)
-        if may_be_variance and before.min() >= 0 and before.any():
-            step[step >= before] = 0
+        if slot.name in exchange.values.roles.variances:
+            step = x[slot.start : slot.stop]
+            step[step >= exchange.model[slot.name].reshape(-1)] = 0
 
 
 def _further_arrays(exchange: Exchange) -> dict[str, dict[str, Tensor]]:

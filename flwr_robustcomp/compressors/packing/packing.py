@@ -75,7 +75,7 @@ class Packing:
         Compress all floating arrays as one vector, in the model's order, or each array separately. A choice needs "array".
     uncompressed : sequence of str
         Shell patterns of floating arrays to send uncompressed; by default batch statistics. If any is given, statistics
-        detected in Keras, Flax and nameless lists also go uncompressed (`exact`). Integer and boolean arrays always do.
+        detected in Keras, Flax and nameless lists also go uncompressed (`Roles`). Integer and boolean arrays always do.
 
     Raises
     ------

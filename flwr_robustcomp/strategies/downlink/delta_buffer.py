@@ -13,6 +13,7 @@ import functools
 import math
 import operator
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 from itertools import compress
 from typing import Annotated, Any, Literal, Self
 
@@ -31,8 +32,16 @@ from flwr_robustcomp.compressors.arraywise.folding import sampled_places
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view, distance
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.packing.exact import is_decaying, moving_sums, same_values, size_beyond
-from flwr_robustcomp.compressors.payload import dtype_name
+from flwr_robustcomp.compressors.packing.exact import (
+    Fragility,
+    fragility,
+    is_decaying,
+    moving_sums,
+    same_values,
+    size_beyond,
+    unquantised_arrays,
+)
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.kernels.library import each_array
 from flwr_robustcomp.strategies.state import Arrays
@@ -53,7 +62,7 @@ from flwr_robustcomp.wire.downlink.records import (
     whole_array,
     write_reference,
 )
-from flwr_robustcomp.wire.downlink.replica import Change, Replica, Rounded, fingerprint, lossy_arrays
+from flwr_robustcomp.wire.downlink.replica import Change, Replica, Rounded, fingerprint
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.rounded import as_rows, nearest
@@ -198,17 +207,18 @@ class DeltaBuffer:
 
     def follow(
         self,
-        model: Mapping[str, Tensor],
+        dense: wire.npy.DenseModel,
         step: float | None,
         whole: int,
         in_use: Collection[int],
         first_choice: Mapping[str, Arraywise],
     ) -> None:
-        """Move the shared model copy towards ``model`` if that changed, and drop the diffs that no node needs.
+        """Move the replica towards a ``dense`` model if that changed, and drop the diffs that no node needs.
 
         ``in_use`` lists the versions that nodes hold. ``step`` is the largest recent step norm, which scales the allowed error.
         ``whole`` bounds the buffer of diffs, in bytes. ``first_choice`` has the compressors to try first, by array name.
         """
+        model = dense.tensors
         checksums = tuple(each_array(lambda name: fingerprint(model[name]), model).values())
         unchanged = map(operator.eq, checksums, self._checksums.arrays)
         resting = set(compress(model, unchanged))
@@ -224,7 +234,7 @@ class DeltaBuffer:
         paused = {name for name in stopped if not same_values(as_view(model[name]), before.values[name])}
         close = self._close_copies({name: model[name] for name in model if name in paused}, step)
         resting -= paused
-        lossy = [*self._lossy(model, before, resting.union(close)), *close]
+        lossy = [*self._lossy(dense, before, resting.union(close)), *close]
         self._note(arrays=checksums, lossy=tuple(lossy))
         self._note_decaying({name: model[name] for name in model if name not in resting}, before)
         usable = (self._digests.keys() - {0}).intersection(in_use)
@@ -286,9 +296,35 @@ class DeltaBuffer:
                 errors[name] = error
         return errors
 
-    def _lossy(self, model: Mapping[str, Tensor], before: Replica, resting: Collection[str]) -> list[str]:
-        """Return the names of the arrays that bear the noise of a compressed diff, except the ``resting`` ones."""
-        return lossy_arrays(model, before, self.downlink.uncompressed, resting, self.downlink.bits, self._checksums.decaying)
+    def _lossy(self, model: wire.npy.DenseModel, before: Replica, resting: Collection[str]) -> list[str]:
+        """Return the names of the arrays that may get a compressed diff.
+
+        The others are the ``resting`` ones, the buffers, small ones, and those that the noise could ruin, which is taken for
+        granted of the decaying ones.
+        """
+        floating = {name: values for name, values in model.views.items() if dtype_name(values.dtype) in DTYPE_NAMES}
+        shapes = {name: values.shape for name, values in floating.items()}
+
+        def fragile(name: str) -> Fragility:
+            if name in self._checksums.decaying:
+                return Fragility.ENTRIES
+            old, new = before.values[name], floating[name]
+            verdict = fragility(old, new, self.downlink.bits)
+            if verdict and not (old.any() or new.any()):  # a layer that begins at zero says nothing of others of its shape
+                return Fragility.NONE
+            return verdict
+
+        moved = shapes.keys() - resting
+        large = moved - unquantised_arrays(shapes, moved, lambda _: Fragility.NONE)
+        if not large:
+            return []
+        verdicts = each_array(fragile, {name: values for name, values in floating.items() if name in large})
+        lossy = large - unquantised_arrays(shapes, moved, verdicts.__getitem__)
+        if patterns := self.downlink.uncompressed:
+            lossy -= {name for name in lossy if any(fnmatchcase(name, pattern) for pattern in patterns)}
+            lossy -= model.roles.statistics
+            lossy -= model.roles.masks(lossy)
+        return [name for name in shapes if name in lossy]
 
     def note_step(self, before: Mapping[str, Tensor], after: ArrayRecord) -> None:
         """Remember the moving sums that a round's step reveals. In a diff, the last diff's noise would hide their decay."""

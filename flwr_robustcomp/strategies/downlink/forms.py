@@ -14,7 +14,6 @@ from typing import Annotated, Any, Literal, Self
 
 from flwr.app import ArrayRecord, Message, RecordDict
 from pydantic import Field
-from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
@@ -202,13 +201,14 @@ class ModelForms:
 
         If some nodes need the whole model, the inexact rows of all copies may be rounded, so that it takes fewer bytes.
         """
-        model = self._begin(arrays, nodes)
+        dense = self._begin(arrays, nodes)
+        model = dense.tensors
         recipients = {id_: nodes.by_id[id_] for id_ in asked}
         for node in recipients.values():
             if node.pause:
                 node.pause -= 1
                 node.version = 0
-        self._follow(model, nodes, step, first_choice)
+        self._follow(dense, nodes, step, first_choice)
         inexact_rows = functools.cache(lambda: self.buffer.inexact_rows(model))  # most rounds send no whole model
         forms = self._cheapest_forms(recipients, inexact_rows)
         lacking = [recipients[id_] for id_, form in forms.items() if form is Form.QUANTISED]
@@ -221,7 +221,7 @@ class ModelForms:
         self.buffer.round(rows, model)
         return self._cheapest_forms(recipients, lambda: rows)
 
-    def _begin(self, arrays: ArrayRecord, nodes: Nodes) -> Mapping[str, Tensor]:
+    def _begin(self, arrays: ArrayRecord, nodes: Nodes) -> wire.npy.DenseModel:
         self._dense_size = array_bytes(arrays)
         self._chain_sizes = {}
         self._wholes = {}
@@ -233,10 +233,10 @@ class ModelForms:
             self.forget()
             for node in nodes.by_id.values():
                 node.version = 0
-        return shared.tensors
+        return shared
 
     def _follow(
-        self, model: Mapping[str, Tensor], nodes: Nodes, step: float | None, first_choice: Mapping[str, Arraywise]
+        self, model: wire.npy.DenseModel, nodes: Nodes, step: float | None, first_choice: Mapping[str, Arraywise]
     ) -> None:
         buffer = self.buffer
         begins = not buffer.replica.version

@@ -55,7 +55,7 @@ class Downlink:
         Maximum number of resends per round to a node that could not decode the model.
     uncompressed : sequence of str
         Shell patterns of floating-point arrays to send uncompressed. Unless it is empty, running statistics and masks
-        (`packing.exact`) and the strategy's ``uncompressed`` arrays are added.
+        (`Roles`) and the strategy's ``uncompressed`` arrays are added.
     exact : bool
         Whether a node without a replica gets the dense model, so that trained weights are not rounded.
     initial_arrays : bool

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -29,15 +28,10 @@ from flwr_robustcomp.compressors.coding.values import (
 )
 from flwr_robustcomp.compressors.coding.zeros import read_zeros, write_zeros
 from flwr_robustcomp.compressors.packing.exact import (
-    Fragility,
-    fragility,
     has_scattered_zeros,
-    is_mask,
     same_values,
-    statistics_of,
-    unquantised_arrays,
 )
-from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, working_name
+from flwr_robustcomp.compressors.payload import dtype_name, working_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.kernels.library import each_array
 
@@ -54,7 +48,6 @@ __all__ = [
     "Replica",
     "Rounded",
     "fingerprint",
-    "lossy_arrays",
     "plus",
 ]
 
@@ -70,10 +63,6 @@ def fingerprint(tensor: Tensor) -> int:
 
 def _kept(tensor: Tensor) -> Values:
     return as_view(tensor if tensor.is_cpu and not tensor.requires_grad else tensor.detach().cpu())
-
-
-def _is_compressible(tensor: Tensor) -> bool:
-    return dtype_name(tensor.dtype) in DTYPE_NAMES
 
 
 def plus(old: Values, x: Values, mask: bytes | None = None, out: Values | None = None) -> Values:
@@ -210,53 +199,6 @@ class Replica:
 
 def _bytes_of(values: Values) -> memoryview:
     return memoryview(values.ravel().view(np.uint8))  # type: ignore[arg-type]  # as numpy is typed
-
-
-def lossy_arrays(
-    model: Mapping[str, Tensor],
-    replica: Replica,
-    uncompressed: Sequence[str],
-    resting: Collection[str],
-    bits: int = 2,
-    decaying: Collection[str] = (),
-) -> list[str]:
-    """Return the names of the arrays that the downlink may send as lossy diffs to the nodes' copy ``replica``.
-
-    The others get no such diff: those in ``resting``, those that match a pattern in ``uncompressed``, small ones, and those
-    that the noise of ``bits`` could ruin, which is taken for granted of the ``decaying`` ones.
-    """
-    shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if _is_compressible(tensor)}
-
-    def fragile(name: str) -> Fragility:
-        if name in decaying:
-            return Fragility.ENTRIES
-        before, after = replica.values[name], _kept(model[name])
-        verdict = fragility(before, after, bits)
-        if verdict and not (before.any() or after.any()):  # a layer that begins at zero says nothing of others of its shape
-            return Fragility.NONE
-        return verdict
-
-    moved = shapes.keys() - resting
-    large = moved - unquantised_arrays(shapes, moved, lambda _: Fragility.NONE)
-    if not large:
-        return []
-    verdicts = each_array(fragile, {name: model[name] for name in shapes if name in large})
-    lossy = large - unquantised_arrays(shapes, moved, verdicts.__getitem__)
-    lossy -= _exact_arrays(lossy, model, uncompressed)
-    return [name for name in shapes if name in lossy]
-
-
-def _exact_arrays(names: Collection[str], model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> set[str]:
-    """Return those of a model's ``names`` whose arrays the server sends exactly.
-
-    These are non-floating arrays, and those that match a pattern in ``uncompressed``. If there is any pattern, running
-    statistics and masks are included too.
-    """
-    exact = {name for name in names if not _is_compressible(model[name]) or any(fnmatchcase(name, p) for p in uncompressed)}
-    if uncompressed:
-        exact |= statistics_of(model).intersection(names)
-        exact |= {name for name in names if name not in exact and is_mask(model[name])}
-    return exact
 
 
 class _Moved(NamedTuple):

@@ -27,12 +27,10 @@ from flwr_robustcomp.compressors.packing.exact import (
     _NOISE,
     Fragility,
     fragility,
-    is_mask,
     moving_sums,
-    possible_statistics,
-    statistics_of,
     unquantised_arrays,
 )
+from flwr_robustcomp.compressors.packing.roles import Roles
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import ByzEF21
 from tests.support.effort import effort
@@ -87,18 +85,19 @@ def tampering(change):
 
 @pytest.mark.parametrize("kinds", ["KbgbmvKb", "KbgbpvK", "KgbmvK", "KbmvbmvK", "KbgbmvnK", "KbgbKb", "KbKb", "mvmvK", "mvnKb"])
 def test_usual_layers_are_told_apart(kinds):
-    assert statistics_of(listed(kinds)) == {str(index) for index, kind in enumerate(kinds) if kind in "mpv"}
+    assert Roles(listed(kinds)).statistics == {str(index) for index, kind in enumerate(kinds) if kind in "mpv"}
 
 
 @pytest.mark.parametrize("kinds", ["KbgbmvgbpvK", "gbmvK", "mvbgbK", "KgbKbpvpv", "KgbmvbK", "KgmvK", "KmvK", "KbpvK"])
 def test_no_statistic_is_missed_where_the_order_is_ambiguous(kinds):
     statistics = {str(index) for index, kind in enumerate(kinds) if kind in "mpv"}
-    assert statistics <= statistics_of(listed(kinds)) <= possible_statistics(listed(kinds))
+    assert statistics <= Roles(listed(kinds)).statistics <= Roles(listed(kinds)).possible_buffers
 
 
-def test_a_mask_has_two_values():
-    assert is_mask(torch.eye(300)) and not is_mask(KERNEL) and not is_mask(torch.ones(9))
-    assert not is_mask(torch.diag(torch.arange(300.0)))
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_a_mask_has_two_values(dtype):
+    model = {"mask": torch.eye(300), "kernel": KERNEL, "ones": torch.ones(9), "diagonal": torch.diag(torch.arange(300.0))}
+    assert Roles({name: x.to(dtype) for name, x in model.items()}).masks(model) == {"mask"}
 
 
 @pytest.mark.slow
