@@ -28,7 +28,7 @@ from flwr_robustcomp import Checkpointed, Decompressed, NormThreshold, RobustCom
 from flwr_robustcomp.checkpoints import read_snapshot
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, write_snapshot
-from flwr_robustcomp.clients.mods.compression import RESIDUAL
+from flwr_robustcomp.clients.state.residual import RESIDUAL
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.simulations import InProcessGrid

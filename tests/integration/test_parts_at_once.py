@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import to_arrays, wire
 from flwr_robustcomp.clients import CompressionMod
-from flwr_robustcomp.clients.mods.compression import RESIDUAL
+from flwr_robustcomp.clients.state.residual import RESIDUAL
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, RandomK
 from flwr_robustcomp.compressors.packing.layout import Slot
 from flwr_robustcomp.compressors.packing.packing import Span, parts_of
@@ -39,7 +39,7 @@ def _model(sizes: list[int], dtype: torch.dtype, seed: int = 0) -> Model:
 @given(st.lists(st.integers(1, 20), min_size=1, max_size=12), st.integers(1, 40), st.booleans())
 def test_parts_tile_the_vector(sizes: list[int], at_once: int, whole: bool) -> None:
     ends = [0, *itertools.accumulate(sizes)]
-    all_spans = [Span(None, (b - a,), torch.float32, a, b, L1Sign()) for a, b in itertools.pairwise(ends)]
+    all_spans = [Span(None, (b - a,), "float32", a, b, L1Sign()) for a, b in itertools.pairwise(ends)]
     slots = [Slot(str(a), (b - a,), "float32", a, b) for a, b in itertools.pairwise(ends)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("flwr_robustcomp.compressors.packing.packing._AT_ONCE", at_once)

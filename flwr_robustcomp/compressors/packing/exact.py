@@ -1,15 +1,10 @@
 """Selection of the arrays that travel exactly, because lossy compression would break them or would save nothing.
 
-Normalisation statistics, masks and infinite constants go uncompressed with any compressor. `Arraywise` also leaves small and
-fragile arrays unquantised, on both uplink and downlink. It does not rescale their rows and columns instead: the server sums
-and compares updates in their rotated form, which needs the same scales for all nodes. Only the model could give those, and a
-new or zero row does not show its units there. Nor would scales keep a variance positive.
+`Arraywise` leaves small and fragile arrays unquantised, on both uplink and downlink. It does not rescale their rows and columns
+instead: the server sums and compares updates in their rotated form, which needs the same scales for all nodes. Only the model
+could give those, and a new or zero row does not show its units there. Nor would scales keep a variance positive.
 
-PyTorch's statistics are excluded by name (`layout.DEFAULT_UNCOMPRESSED`). This module covers other frameworks and lists of
-arrays without names. A false positive costs the bytes of a vector; a miss can make a variance negative.
-
-In a list without names, a few bias or scale vectors may be mistaken for statistics, and then skip the Byzantine filters too. An
-empty ``uncompressed`` setting turns the detection off.
+These guesses look at a step of training. Those that look at the model alone, as for statistics and masks, are in `roles`.
 """
 
 from __future__ import annotations
@@ -17,10 +12,9 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-import re
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from enum import IntEnum
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
@@ -28,14 +22,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.arraywise.folding import can_fold, sampled_places
 from flwr_robustcomp.compressors.arraywise.form import QUIET
 from flwr_robustcomp.compressors.coding.masks import Doubles, Integers
-from flwr_robustcomp.compressors.coding.values import Values, as_view
+from flwr_robustcomp.compressors.coding.values import Values
 from flwr_robustcomp.compressors.ops.norms import array_norm
-from flwr_robustcomp.compressors.packing.layout import is_floating
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -47,7 +39,6 @@ __all__ = [
     "has_decaying_slice",
     "has_scattered_zeros",
     "is_decaying",
-    "is_mask",
     "is_non_negative",
     "is_replaced",
     "is_small_model",
@@ -55,110 +46,14 @@ __all__ = [
     "least_sampled_energy",
     "mean_square_step",
     "moving_sums",
-    "possible_statistics",
     "replaced_arrays",
     "same_values",
     "size_beyond",
-    "statistics_of",
     "unquantised_arrays",
     "zeros_drown_steps",
 ]
 
-# -- statistics, masks and constants -------------------------------------------------------------------------------------------
-
-_PYTORCH = ("running_mean", "running_var")
-_NUMBER = re.compile(r"\d+(\.running_(mean|var))?")
 _BLOCK = 1 << 15
-_MASK_SAMPLE = 512
-_LARGE_PRIME = 2_147_483_647  # as a stride it does not line up with the rows of a matrix
-
-
-def statistics_of(model: Mapping[str, Tensor | Values]) -> set[str]:
-    """Return the names of a model's running means and variances, other than PyTorch's, which name patterns already cover.
-
-    Examples
-    --------
-    >>> import torch
-    >>> kernel, zeros, ones = torch.zeros(8, 4), torch.zeros(4), torch.ones(4)
-    >>> sorted(statistics_of({"0": kernel, "1": zeros, "2": ones, "3": zeros, "4": zeros, "5": ones}))
-    ['4', '5']
-    >>> sorted(statistics_of({"params/scale": ones, "batch_stats/mean": zeros, "batch_stats/var": ones}))
-    ['batch_stats/mean', 'batch_stats/var']
-    """
-    statistics = _named_statistics(model)
-    for run, follows_weights in _vector_runs(model):
-        positive = [_is_positive(model[name]) for name in run]
-        for index in _variances(positive, follows_weights):
-            statistics.update(run[index - 1 : index + 1])
-    return statistics
-
-
-def _is_positive(vector: Tensor | Values) -> bool:
-    values = vector if isinstance(vector, np.ndarray) else as_view(vector.detach().cpu())
-    return is_non_negative(values) and bool(values.any())
-
-
-def possible_statistics(model: Mapping[str, Tensor | Values]) -> set[str]:
-    """Return the names of all arrays that could be taken for running means or variances, judging by names and shapes alone."""
-    return _named_statistics(model).union(*(run for run, _ in _vector_runs(model)))
-
-
-def _named_statistics(model: Mapping[str, Tensor | Values]) -> set[str]:
-    """Find pairs of vectors whose names differ only in "mean" and "var" or "variance", as in Keras and Flax."""
-    statistics = set()
-    for name in model:
-        head, separator, tail = name.rpartition("mean")
-        if separator and not name.endswith(_PYTORCH) and math.prod(shape := model[name].shape) == max(shape, default=1):
-            for sibling in (f"{head}var{tail}", f"{head}variance{tail}"):
-                if sibling in model and model[sibling].shape == shape:
-                    statistics |= {name, sibling}
-    return statistics
-
-
-def _vector_runs(model: Mapping[str, Tensor | Values]) -> Iterator[tuple[list[str], bool]]:
-    """Yield (names, whether a matrix precedes them) for each run of consecutive, equally long vectors in a model.
-
-    These may be BatchNorm layers. Nothing is yielded unless the arrays' names differ only by numbers, as in a plain list.
-    """
-    stems = (_NUMBER.sub("", name) for name in model)
-    first = next(stems, None)
-    if first is None or any(stem != first for stem in stems):
-        return
-    names, tensors = list(model), list(model.values())
-    largest = max(math.prod(tensor.shape) for tensor in tensors)
-    lengths = [tensor.shape[0] if tensor.ndim == 1 and is_floating(tensor) else 0 for tensor in tensors]
-    stop = 0
-    for length, group in itertools.groupby(lengths):
-        start, stop = stop, stop + len(list(group))
-        if stop - start < 2 or not 0 < length < largest or names[stop - 1].endswith(_PYTORCH):
-            continue
-        if stop < len(tensors) and tensors[stop].ndim == 0 and not is_floating(tensors[stop]):
-            start = stop - 2  # mean, variance, batch counter
-        yield names[start:stop], start > 0 and tensors[start - 1].ndim > 1
-
-
-def _variances(positive: Sequence[bool], follows_weights: bool) -> list[int]:
-    """Return which of a model's consecutive vectors look like BatchNorm variances, by index. The mean precedes each one.
-
-    ``positive`` marks the vectors that are non-negative and not all zero. ``follows_weights`` is whether a matrix comes first.
-    """
-    match positive:
-        case [_, True, False] if follows_weights:  # a bias, then LayerNorm's scale and shift
-            return []
-        case [True, False, _, True] | [_, True, False, _, True] if follows_weights:  # (bias,) scale, shift, mean, variance
-            return [len(positive) - 1]
-    return [index for index in range(1, len(positive)) if positive[index]]
-
-
-def is_mask(tensor: Tensor) -> bool:
-    """Whether an array holds exactly two distinct values, as attention and pruning masks do."""
-    flat = tensor.detach().reshape(-1)
-    if len(flat) <= 2 or len(set(flat[:8].tolist())) > 2:  # the first entries rule out most weights
-        return False
-    if len(torch.unique(flat[torch.arange(_MASK_SAMPLE, device="cpu") * _LARGE_PRIME % len(flat)])) > 2:
-        return False  # and a sample those that begin with zeros
-    low, high = flat.aminmax()
-    return bool(low != high) and bool(((flat == low) | (flat == high)).all())
 
 
 def keeps_non_finite(after: Tensor, before: Tensor) -> bool:

@@ -17,8 +17,8 @@ from torch import Tensor
 
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors import Identity
-from flwr_robustcomp.compressors.packing.exact import statistics_of
 from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.roles import Roles
 from flwr_robustcomp.errors import ConfigurationError, in_words, printable, require
 from flwr_robustcomp.strategies.aggregator.form import Form
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
@@ -159,8 +159,8 @@ class UpdateReader:
         self._weights = self.layout.flatten(start) if whole else None
         self._exact: list[str] = []  # as in a run, they keep their place in the vector, with zeros
         if detects_statistics:
-            detected = statistics_of(start)
-            self._exact = [s.name for s in self.layout.compressed if s.name in detected or _is_open_range(start[s.name])]
+            buffers = Roles(start).buffers
+            self._exact = [slot.name for slot in self.layout.compressed if slot.name in buffers]
 
     def __call__(self, node: int, arrays: Mapping[str, Tensor], size: float) -> Update | Rejection:
         """Return a node's update, or why it is rejected."""
@@ -176,8 +176,3 @@ class UpdateReader:
             return Rejection(node, Reason.WIRE, "its values are not finite")
         payloads = (Identity().compress(vector),)
         return Update(_NO_MESSAGE, node, payloads, buffers, reported_norm=None, metrics={}, weight=size, exact=exact)
-
-
-def _is_open_range(array: Tensor) -> bool:
-    """Whether an array is like the range of a quantisation observer, which leaves infinity: no difference can express that."""
-    return array.ndim <= 1 and bool(array.isinf().any())

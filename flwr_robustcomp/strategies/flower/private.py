@@ -10,7 +10,6 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
 from flwr.serverapp.strategy import (
     DifferentialPrivacyClientSideAdaptiveClipping,
@@ -23,7 +22,6 @@ from flwr.serverapp.strategy import (
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors.packing.exact import statistics_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, flower_class, is_overridden, layers_of
 from flwr_robustcomp.strategies.flower.private_settings import check_settings, package_class
@@ -177,8 +175,7 @@ def check_buffers(wrapper: Any, arrays: ArrayRecord, packing: Packing) -> None:
     model = wire.npy.shared_model(arrays)
     buffers = {slot.name for slot in packing.layout(model.tensors).uncompressed if slot.shape.numel()}
     if packing.uncompressed:  # then the nodes also look for such arrays themselves
-        buffers.update(statistics_of(model.views))
-        buffers.update(name for name, array in model.views.items() if array.ndim <= 1 and not np.isfinite(array).all())
+        buffers.update(model.roles.buffers)
     if buffers:
         name = type(wrapper).__name__
         raise ConfigurationError(

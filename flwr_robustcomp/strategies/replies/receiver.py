@@ -22,7 +22,7 @@ from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Packing
-from flwr_robustcomp.compressors.packing.exact import is_replaced, is_small_model, statistics_of
+from flwr_robustcomp.compressors.packing.exact import is_replaced, is_small_model
 from flwr_robustcomp.compressors.packing.layout import INTEGERS, Layout
 from flwr_robustcomp.compressors.packing.padding import PADDING_MARGIN, Padding, padded_entries
 from flwr_robustcomp.errors import ConfigurationError
@@ -401,7 +401,7 @@ class UpdateReceiver:
             return
         if nodes := [update.node_id for update in validated.accepted if not update.exact]:
             self._statistics_checked = True
-            if names := sorted(statistics_of(self.model) & {slot.name for slot in self.expected.layout.compressed}):
+            if names := sorted(self.expected.roles.statistics & {slot.name for slot in self.expected.layout.compressed}):
                 LOG.warning(
                     "Nodes %s do not send the arrays %s exactly. If these are BatchNorm statistics that the nodes share, "
                     "variances can turn negative: list them in robustcomp.uncompressed",

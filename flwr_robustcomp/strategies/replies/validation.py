@@ -25,9 +25,10 @@ from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import as_tensor, as_view, widened
 from flwr_robustcomp.compressors.coding.zeros import read_zeros
-from flwr_robustcomp.compressors.packing.exact import keeps_non_finite, possible_statistics
+from flwr_robustcomp.compressors.packing.exact import keeps_non_finite
 from flwr_robustcomp.compressors.packing.layout import Layout, to_floats
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, Span
+from flwr_robustcomp.compressors.packing.roles import Roles
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.strategies.defence.update import Group, combine_norms, sort_norm
@@ -101,9 +102,9 @@ class RoundRequest:
         return self.personal.get(node_id, self)
 
     @functools.cached_property
-    def statistics(self) -> set[str]:
-        """The names of the arrays that may be running statistics (as of batch norm), which a client may send exactly."""
-        return possible_statistics(self.model)
+    def roles(self) -> Roles:
+        """The roles of the model's arrays."""
+        return Roles(self.model)
 
     @property
     def subspace(self) -> Subspace:
@@ -392,7 +393,7 @@ def _model_and_metrics(size: Size, key: str) -> tuple[str, Mapping[str, Any]]:
 
 def _read_exact(array: Array, name: str, expected: RoundRequest) -> Tensor:
     before = expected.model[name]
-    if name not in expected.statistics and (before.ndim > 1 or bool(before.isfinite().all())):
+    if name not in expected.roles.possible_buffers:
         raise WireError(f"array {name!r} must be compressed, got its exact values: it holds no running statistics")
     return _read_buffer(name, array, tuple(before.shape), dtype_name(before.dtype), before)
 

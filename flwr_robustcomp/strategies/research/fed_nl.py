@@ -136,5 +136,5 @@ def _part(round_: Round, vectors: Mapping[int, Tensor], start: int, stop: int) -
     """Return a copy of the round in which node i's update is ``vectors[i][start:stop]``, treated as a one-array model."""
     dtype = round_.layout.working_dtype
     layout = Layout.of({"part": torch.zeros((), dtype=dtype, device="cpu").expand(stop - start)}, uncompressed=())
-    span = Span(None, (stop - start,), dtype, 0, stop - start, Identity())
+    span = Span(None, (stop - start,), layout.dtype_name, 0, stop - start, Identity())
     return as_sent(replace(round_, layout=layout, spans=[span]), {node: vector[start:stop] for node, vector in vectors.items()})

@@ -14,7 +14,8 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.packing.exact import is_small_model, statistics_of
+from flwr_robustcomp.compressors.packing.exact import is_small_model
+from flwr_robustcomp.compressors.packing.roles import Roles
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.own_arrays import vouched_own_norms
@@ -30,7 +31,7 @@ _MARGIN = 5.0
 def bounded_buffers(round_: Round, trained: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the next values of the arrays that travel losslessly, such as BatchNorm statistics, from the root's model."""
     updates = round_.updates
-    statistics = statistics_of(round_.model)
+    statistics = Roles(round_.model).statistics
     senders = Counter(name for update in updates for name in (*update.buffers, *update.exact))
     sent = [update.buffers | update.exact for update in updates]
     buffers = {}

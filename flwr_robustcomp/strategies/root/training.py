@@ -16,8 +16,8 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.differences import array_differences
-from flwr_robustcomp.compressors.packing.exact import statistics_of
 from flwr_robustcomp.compressors.packing.layout import to_floats
+from flwr_robustcomp.compressors.packing.roles import Roles
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.randomness import isolated_globals
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
@@ -51,9 +51,9 @@ class Functions(Protocol):
         """The weight of that update in FLTrust's aggregate."""
 
 
-def statistics(root: Functions, round_: Round) -> set[str]:
+def statistics(root: Functions, round_: Round) -> frozenset[str]:
     """Return the names of the model's running means and variances that are detected automatically and sent losslessly."""
-    return statistics_of(round_.model) if root.reply == "weights" and round_.packing.uncompressed else set()
+    return Roles(round_.model).statistics if root.reply == "weights" and round_.packing.uncompressed else frozenset()
 
 
 def trained_update(root: Functions, round_: Round, arrays: ArrayRecord) -> tuple[Tensor, dict[str, Tensor]]:

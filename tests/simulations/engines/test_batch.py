@@ -14,8 +14,8 @@ from flwr.clientapp import ClientApp
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.incoming import ARRAYS
-from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.node import CLIPPING_NORM
+from flwr_robustcomp.clients.state.residual import RESIDUAL
 from flwr_robustcomp.clients.state.training import RUN
 from flwr_robustcomp.clients.trained import Trained
 from flwr_robustcomp.compressors import COMPRESSORS

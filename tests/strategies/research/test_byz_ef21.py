@@ -68,7 +68,7 @@ class Party:
         packing = self.strategy.packing
         layout = packing.layout(self.model)
         parts = parts_of(packing.spans(layout, 1), layout.compressed)
-        own = KeptEstimate.agreed(message, self.grid.node_states()[node], packing, layout, parts)
+        own = KeptEstimate.agreed(message, packing, self.grid.node_states()[node], layout, parts)
         assert own is not None
         if own.parts is None or held is None:
             return held is None
