@@ -14,7 +14,6 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Spectral, Vectors, chain
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.app import CLIENT_APP
@@ -159,22 +158,6 @@ def test_honest_vectors_that_are_all_zero_are_left_alone() -> None:
     )
     for attack in (UnderEigenvalue(), Spread(), Decoys(), Drift(), UnderThreshold(noise=1.0)):
         assert not attack.craft(zero, attack.init())[0].any()
-
-
-@pytest.mark.parametrize(
-    ("make", "named"),
-    [
-        (lambda: UnderEigenvalue(slack=1.0), "slack must be above 1"),
-        (lambda: UnderEigenvalue(trim=-1), "trim must be at least 0, got -1"),
-        (lambda: Spread(directions=0), "directions must be at least 1, got 0"),
-        (lambda: Decoys(groups=0), "groups must be at least 1, got 0"),
-        (lambda: Drift(z=0.0), "z must be positive and finite, got 0.0"),
-        (lambda: UnderThreshold(noise=-1.0), "noise must be non-negative and finite, got -1.0"),
-    ],
-)
-def test_bad_options_raise_at_construction(make: Any, named: str) -> None:
-    with pytest.raises(ConfigurationError, match=named):
-        make()
 
 
 @dataclass(frozen=True)

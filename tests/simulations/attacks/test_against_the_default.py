@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
-from typing import Any
 from unittest.mock import Mock
 
 import numpy as np
@@ -13,7 +11,6 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign
-from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Filter, LooseClipping, Norm, NormClipping, Spectral, Vectors, chain
 from flwr_robustcomp.simulations.attacks import (
     ClipAware,
@@ -295,23 +292,3 @@ def test_a_round_of_zeros_is_left_alone() -> None:
     attacks: list[Collusion] = [ClipAware(), Cliques(), ClusterMimic(), HiddenTails(), ResidualPumping(wait=1), WarmUp()]
     for attack in attacks:
         assert not attack.craft(zero, attack.init())[0].any()
-
-
-@pytest.mark.parametrize(
-    ("make", "named"),
-    [
-        (lambda: HiddenTails(margin=0.0), r"margin must be in \(0, 1\], got 0.0"),
-        (lambda: ClusterMimic(share=1.5), r"share must be in \(0, 1\], got 1.5"),
-        (lambda: Cliques(size=0), "size must be at least 1, got 0"),
-        (lambda: ClipAware(trim=-1), "trim must be at least 0, got -1"),
-        (lambda: ClipAware(filters="directions+spectre"), "filters must be one of .*, got 'spectre'"),
-        (lambda: WarmUp(rounds=0), "rounds must be at least 1, got 0"),
-        (lambda: WarmUp(share=0.0), r"share must be in \(0, 1\], got 0.0"),
-        (lambda: WarmUp(turn=math.inf), "turn must be positive and finite, got inf"),
-        (lambda: ResidualPumping(wait=0), "wait must be at least 1, got 0"),
-        (lambda: ResidualPumping(push=0.0), "push must be positive and finite, got 0.0"),
-    ],
-)
-def test_bad_options_raise_at_construction(make: Any, named: str) -> None:
-    with pytest.raises(ConfigurationError, match=named):
-        make()

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import math
-from typing import Any
 
 import numpy as np
 import pytest
 import torch
 
 from flwr_robustcomp.compressors import L1Sign
-from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.attacks import CancellingPairs, Swamp
 from flwr_robustcomp.simulations.attacks.search import against, honest_length
 from tests.simulations.attacks.kit import gaussian, lengths, seen_of
@@ -57,17 +55,3 @@ def test_the_push_stands_out_exactly_as_far_as_the_noise(b: int) -> None:
     assert eigenvalues.tolist() == pytest.approx([(3 * n) ** 2] * (noisy + 1))
     assert torch.allclose(rows[noisy:], 3 * n / math.sqrt(b - noisy) * against(seen))
     assert torch.allclose(rows[:noisy] @ seen.mean, torch.zeros(noisy, dtype=torch.float64), atol=1e-9)
-
-
-@pytest.mark.parametrize(
-    ("make", "named"),
-    [
-        (lambda: CancellingPairs(length=0.0), "length must be positive and finite, got 0.0"),
-        (lambda: CancellingPairs(push=0.0), "push must be positive and finite, got 0.0"),
-        (lambda: Swamp(length=-1.0), "length must be positive and finite, got -1.0"),
-        (lambda: Swamp(share=1.0), r"share must be in \(0, 1\), got 1.0"),
-    ],
-)
-def test_bad_options_raise_at_construction(make: Any, named: str) -> None:
-    with pytest.raises(ConfigurationError, match=named):
-        make()

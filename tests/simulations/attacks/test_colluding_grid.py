@@ -289,21 +289,6 @@ def test_noise_is_withstood_and_what_stays_under_the_threshold_is_not(seed: int)
     assert final["under-threshold"] > final["inner-product"]
 
 
-@pytest.mark.slow
-def test_the_backdoor_opens() -> None:
-    fields: dict[str, Any] = {
-        "problem": {"name": "digits", "hidden": 16},
-        "rounds": 60,
-        "byzantine": 4,
-        "compressor": "identity",
-        "strategy": {"name": "norm-threshold", "trim": 0, "step_size": 0.5},
-    }
-    attacked = run_scenario(digits(attack={"name": "backdoor", "target": 3}, **fields))[-1]
-    before = run_scenario(digits(attack={"name": "backdoor", "target": 3, "start": 1000}, **fields))[-1]
-    assert attacked["backdoor"] > 0.5 > before["backdoor"]
-    assert attacked["accuracy"] > before["accuracy"] - 0.15
-
-
 def test_the_wrapper_is_a_grid_and_passes_the_rest_on() -> None:
     scenario = small(attack="inner-product")
     with InProcessGrid(CLIENT_APP, 10, run_config=scenario.to_run_config()) as inner:

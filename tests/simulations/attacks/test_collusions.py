@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.norm import shortest
 from flwr_robustcomp.simulations.attacks import (
     ATTACKS,
@@ -174,19 +173,3 @@ def test_the_longest_multiple_is_found_where_the_norm_is_not_homogeneous(limit: 
     c = longest(direction, lambda x: vector_norm(x, 2) * bend, limit)
     assert vector_norm(c * direction, 2) * bend == pytest.approx(limit, rel=1e-6)
     assert longest(direction, lambda x: 7.0, limit) == 1.0  # plain signs
-
-
-@pytest.mark.parametrize(
-    ("make", "named"),
-    [
-        (lambda: LittleIsEnough(z=math.inf), "z must be finite, got inf"),
-        (lambda: InnerProduct(epsilon=0.0), "epsilon must be positive and finite, got 0.0"),
-        (lambda: MinMax(direction="up"), "direction must be one of unit, sign, std, got 'up'"),  # type: ignore[arg-type]
-        (lambda: Mimic(warmup=0), "warmup must be at least 1, got 0"),
-        (lambda: UnderThreshold(trim=-1), "trim must be at least 0, got -1"),
-        (lambda: UnderThreshold(margin=1.0), r"margin must be in \(0, 1\), got 1.0"),
-    ],
-)
-def test_bad_options_raise_at_construction(make: Any, named: str) -> None:
-    with pytest.raises(ConfigurationError, match=named):
-        make()

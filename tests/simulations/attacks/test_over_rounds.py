@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 import torch
 
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign
-from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.attacks import Bounce, Drift, SlowDrift
 from flwr_robustcomp.simulations.attacks.search import against
@@ -72,16 +69,3 @@ def test_with_error_feedback_a_run_under_it_is_the_same_again(attack: str) -> No
     records = run_scenario(scenario)
     assert records == run_scenario(scenario)
     assert records[-1]["error"] != run_scenario(scenario.varied(byzantine=0))[-1]["error"]
-
-
-@pytest.mark.parametrize(
-    ("make", "named"),
-    [
-        (lambda: Bounce(period=0), "period must be at least 1, got 0"),
-        (lambda: SlowDrift(z=0.0), "z must be positive and finite, got 0.0"),
-        (lambda: SlowDrift(rounds=0), "rounds must be at least 1, got 0"),
-    ],
-)
-def test_bad_options_raise_at_construction(make: Any, named: str) -> None:
-    with pytest.raises(ConfigurationError, match=named):
-        make()

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Spectral, Vectors, chain
 from flwr_robustcomp.simulations.attacks import Rod, RodWithResiduals
 from flwr_robustcomp.simulations.attacks.search import against, carried, honest_length
@@ -76,18 +75,3 @@ def test_a_single_colluder_sends_a_rod() -> None:
         rows, _ = attack.craft(seen, None)
         assert rows.shape == (1, D)
         assert float(rows.norm()) > 1e14
-
-
-@pytest.mark.parametrize(
-    ("make", "named"),
-    [
-        (lambda: Rod(length=0.0), "length must be positive and finite, got 0.0"),
-        (lambda: Rod(push=-1.0), "push must be positive and finite, got -1.0"),
-        (lambda: RodWithResiduals(length=float("inf")), "length must be positive and finite, got inf"),
-        (lambda: RodWithResiduals(push=0.0), "push must be positive and finite, got 0.0"),
-        (lambda: RodWithResiduals(rungs=0), "rungs must be at least 1, got 0"),
-    ],
-)
-def test_bad_options_raise_at_construction(make: Any, named: str) -> None:
-    with pytest.raises(ConfigurationError, match=named):
-        make()

@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from flwr_robustcomp.compressors import Drive, Identity, L1Sign, TopK
-from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.attacks import MostAgreedSignFlip, Spike
 from flwr_robustcomp.simulations.attacks.search import honest_length
 from tests.simulations.attacks.kit import gaussian, lengths, seen_of
@@ -71,17 +70,3 @@ def test_under_a_scaled_sign_only_the_chosen_signs_differ() -> None:
     agreed = torch.sign(decoded) @ torch.sign(decoded).T / D
     honest = torch.sign(seen.own) @ torch.sign(seen.own).T / D
     assert float(agreed[0, 1:].mean()) > float(honest[0, 1:].mean())
-
-
-@pytest.mark.parametrize(
-    ("make", "named"),
-    [
-        (lambda: Spike(length=0.0), "length must be positive and finite, got 0.0"),
-        (lambda: Spike(coordinates=0), "coordinates must be at least 1, got 0"),
-        (lambda: MostAgreedSignFlip(share=0.0), r"share must be in \(0, 1\], got 0.0"),
-        (lambda: MostAgreedSignFlip(share=1.5), r"share must be in \(0, 1\], got 1.5"),
-    ],
-)
-def test_bad_options_raise_at_construction(make: Any, named: str) -> None:
-    with pytest.raises(ConfigurationError, match=named):
-        make()

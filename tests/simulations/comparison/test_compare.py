@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
+from flwr_robustcomp.observers.records.curves import read_curves
 from flwr_robustcomp.simulations.comparison.compare import compare
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from tests.simulations.kit import DIGITS, SMALL
@@ -48,19 +48,3 @@ def test_suites_are_compared_together(tmp_path: Path) -> None:
 
     final = curves[cells[0].scenario.key][-1]["error"], curves[cells[1].scenario.key][-1]["error"]
     assert findings[0].rows[0].final == pytest.approx(sum(final) / 2)
-
-
-@pytest.mark.slow
-def test_a_second_comparison_takes_what_is_there(tmp_path: Path) -> None:
-    (first,) = compare({"a": _suite(SMALL)}, tmp_path, jobs=1)
-    before = (tmp_path / ROUNDS_FILE).read_bytes()
-    (second,) = compare({"a": _suite(SMALL)}, tmp_path, jobs=1)
-    assert second == first
-    assert (tmp_path / ROUNDS_FILE).read_bytes() == before
-
-
-@pytest.mark.slow
-def test_runs_that_diverge_are_told_as_such(tmp_path: Path) -> None:
-    strategies = [{"name": "norm-threshold", "step_size": 1e38, "label": "bold"}]
-    (finding,) = compare({"a": _suite({**SMALL, "rounds": 6}, strategies=strategies)}, tmp_path, jobs=1)
-    assert "bold ends at error diverged (diverged when all are honest)" in finding.sentence

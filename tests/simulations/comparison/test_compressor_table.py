@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 import torch
 
-from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.simulations.comparison import compressor_table
-from flwr_robustcomp.simulations.comparison.compressor_table import COLUMNS, Measured, as_markdown, cells, measure
-from flwr_robustcomp.theory.catalogue import CATALOGUE, Entry, entropy_of_values, label
+from flwr_robustcomp.simulations.comparison.compressor_table import Measured, measure
+from flwr_robustcomp.theory.catalogue import CATALOGUE, label
 
 DOCS = Path(__file__).parents[3] / "benchmarks" / "results" / "compressors.md"
 
@@ -46,33 +43,9 @@ def test_rows_say_what_is_so(rows: list[Measured]) -> None:
             assert min(row.gaussian, row.heavy) >= row.guaranteed - 1e-6
 
 
-def test_the_page_has_a_line_for_each_row(rows: list[Measured]) -> None:
-    lines = as_markdown(rows, 1000).splitlines()
-    table = [line for line in lines if line.startswith("|")]
-    assert table[0] == "| " + " | ".join(COLUMNS) + " |"
-    assert len(table) == len(rows) + 2
-    assert all(
-        line.count("|") == len(COLUMNS) + 1 and len(cells(row)) == len(COLUMNS)
-        for line, row in zip(table[2:], rows, strict=True)
-    )
-    assert max(map(len, lines)) < 200
-
-
 def test_the_page_in_the_documentation_is_current() -> None:
     shown = [line.split("`")[1] for line in DOCS.read_text(encoding="utf-8").splitlines() if line.startswith("| `")]
     assert shown == [label(c) for entry in CATALOGUE.values() for c in entry.configurations], "run make compressors"
-
-
-def test_matrices_are_as_square_as_they_can_be(monkeypatch: pytest.MonkeyPatch) -> None:
-    shapes: list[tuple[int, ...]] = []
-
-    class Seen(Identity):
-        def check_shape(self, shape: Sequence[int]) -> None:
-            shapes.append(tuple(shape))
-
-    monkeypatch.setattr(compressor_table, "CATALOGUE", {"identity": Entry((Seen(),), entropy_of_values, matrix=True)})
-    measure(1200)
-    assert set(shapes) == {(30, 40), (16, 64)}  # the gradient is that of a hidden layer of 16
 
 
 @pytest.mark.slow

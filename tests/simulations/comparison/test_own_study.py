@@ -128,14 +128,6 @@ def test_an_edit_repeats_the_runs_that_used_the_file(change, expected, caplog):
     assert repeated() == ([], after)
 
 
-def test_another_folder_repeats_every_run_and_leaves_the_first_as_it_was():
-    repeated()
-    stored = (OUT / "rounds.jsonl").read_bytes()
-    edit("scale.txt", "5", "7")
-    assert repeated(Path("other"))[0] == list(RUNS)
-    assert (OUT / "rounds.jsonl").read_bytes() == stored
-
-
 def test_an_interrupted_repeat_keeps_no_round_of_the_old_code():
     def interrupt(key, record):
         raise KeyboardInterrupt

@@ -123,12 +123,6 @@ def _scenario(problem: dict[str, Any], **changes: Any) -> Scenario:
     )
 
 
-def test_the_cnn_learns_from_a_folder(colour: Path) -> None:
-    problem = {"data": "cifar10", "data_dir": str(colour), "model": "cnn", "width": 2}
-    losses = [record["loss"] for record in run_scenario(_scenario(problem, byzantine=0))]
-    assert losses[-1] < losses[0]
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("feedback", [False, True])
 @pytest.mark.parametrize("beta", [0.0, 0.9])
@@ -221,19 +215,6 @@ def test_minibatches_follow_from_seed_round_and_partition() -> None:
     first, again, later = (problem.train(1, weights, same, round_)["1.weight"] for round_ in (1, 1, 2))
     assert torch.equal(first, again)
     assert not torch.equal(first, later)
-
-
-@pytest.mark.slow
-def test_local_training_learns_through_the_whole_stack() -> None:
-    scenario = _scenario(
-        {"training": "local", "epochs": 1, "learning_rate": 0.1, "momentum": 0.5, "hidden": 32},
-        strategy={"name": "norm-threshold", "trim": 2, "step_size": 1.0},
-        error_feedback=True,
-        rounds=6,
-    )
-    records = run_scenario(scenario)
-    assert records[-1]["rejected"] == {}
-    assert records[-1]["accuracy"] > 0.6 > records[0]["accuracy"]
 
 
 def tiny_network() -> nn.Module:

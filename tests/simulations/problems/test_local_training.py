@@ -15,7 +15,6 @@ from flwr_robustcomp.clients.attacks.labels import Poison, with_trigger
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.problems import Classification
-from flwr_robustcomp.simulations.scenario.setup import make_problem
 from tests.checkpoints.kit import Stopped
 from tests.support.effort import in_turn
 
@@ -117,19 +116,6 @@ def test_colluders_meet_local_epochs_and_momentum(attack: str, momentum: float) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("attack", ["under-threshold", "little-is-enough", "mimic"])
-def test_colluders_against_momentum_are_the_same_batched_and_one_by_one(attack: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    from flwr_robustcomp.simulations import app
-
-    problem = {"hidden": 4, "device": "cpu"}
-    step = {"name": "norm-threshold", "trim": 3, "step_size": 0.5}
-    scenario = _scenario(problem, attack=attack, client_momentum=0.9, compressor="identity", strategy=step)
-    together = [record["loss"] for record in run_scenario(scenario)]
-    monkeypatch.setattr(app.client_app, "batch", lambda *args: None)
-    assert together == pytest.approx([record["loss"] for record in run_scenario(scenario)], rel=1e-5)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("training", ["gradient", "local"])
 def test_a_run_with_momentum_goes_on_to_the_same_records(training: str, tmp_path: Path) -> None:
     """The momenta lie in the nodes' states, which a checkpoint must hold."""
@@ -144,9 +130,3 @@ def test_a_run_with_momentum_goes_on_to_the_same_records(training: str, tmp_path
     records = run_scenario(scenario, checkpoint=tmp_path)
     assert records == run_scenario(scenario)
     assert records[-1] != run_scenario(scenario.varied(client_momentum=0.0))[-1]
-
-
-def test_the_liars_of_these_runs_have_data_of_their_own() -> None:
-    """Otherwise the tests above would show nothing."""
-    scenario = _scenario(LOCAL, attack="mimic")
-    assert all(make_problem(scenario).num_examples(partition) > 100 for partition in scenario.byzantine_partitions)

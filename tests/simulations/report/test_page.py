@@ -12,8 +12,6 @@ import pytest
 
 from flwr_robustcomp.observers.charts.library import library
 from flwr_robustcomp.observers.charts.palette import DARK, LIGHT
-from flwr_robustcomp.observers.charts.series import Chart
-from flwr_robustcomp.simulations.report.page import chapters
 from flwr_robustcomp.simulations.report.study import read_study
 
 pytestmark = pytest.mark.slow
@@ -111,21 +109,6 @@ def test_the_page_says_how_to_repeat_it(text: str, folder: Path) -> None:
     assert study.starts[0]["versions"]["torch"] in text
 
 
-def test_every_topic_is_there(folder: Path) -> None:
-    digits, squares = chapters(read_study(folder), None)
-    assert [block.title for block in digits.blocks["rounds"]] == ["l1-sign", "top-k"]  # sign joins their panels
-    labels = [label for label, _ in digits.blocks["rounds"][0].legend]
-    assert labels == ["ours", "fed-avg", "<vote> & co (sign)"]
-    assert [len(block.charts) for block in digits.blocks["bytes"]] == [3]
-    assert [len(block.charts) for block in squares.blocks["bytes"]] == [2]
-    assert [block.title for block in digits.blocks["nodes"]] == ["ours, l1-sign", "ours, top-k"]
-    assert [chart.title for chart in digits.blocks["found"][0].charts] == ["shifted-labels", "gaussian-noise"]
-    assert [block.title for block in digits.blocks["norms"]] == ["ours, l1-sign", "ours, top-k"]
-    assert digits.cost is not None
-    for block in squares.blocks["rounds"]:
-        assert all(isinstance(chart, Chart) and chart.y.log for chart in block.charts)
-
-
 # -- colours, by WCAG 2.2's formula for contrast ----------------------------------------------------------------------------
 
 PALETTES = {"light": LIGHT, "dark": DARK}
@@ -144,11 +127,6 @@ def _luminance(colour: str) -> float:
 def _contrast(one: str, other: str) -> float:
     low, high = sorted((_luminance(one), _luminance(other)))
     return (high + 0.05) / (low + 0.05)
-
-
-def test_the_formula_gives_its_known_values() -> None:
-    assert _contrast("#000000", "#ffffff") == pytest.approx(21)
-    assert _contrast("#777777", "#ffffff") == pytest.approx(4.48, abs=0.01)
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])

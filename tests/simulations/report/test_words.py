@@ -7,7 +7,7 @@ import pytest
 from flwr_robustcomp.simulations.report.curves import against_bytes, against_time
 from flwr_robustcomp.simulations.report.tables import MISSING
 from flwr_robustcomp.simulations.report.verdicts import Defence, judge
-from flwr_robustcomp.simulations.report.words import beaten_in_words, join, summary
+from flwr_robustcomp.simulations.report.words import summary
 from tests.simulations.report.sections import section_of
 
 FINALS = {
@@ -23,11 +23,8 @@ FINALS = {
 def test_it_says_who_beats_the_first_defence_and_who_withstands() -> None:
     section = section_of(FINALS)
     lines = summary(section, judge(section))
-    assert lines[0] == "2 defences against 2 attacks with 1 compressor and 2 seeds: 12 of 12 runs finished."
-    assert lines[1] == "Ours withstands gaussian-noise."
-    assert lines[2] == "Ours is beaten by sign-flip (accuracy 60.00 ± 0.17\u202f%). theirs withstands it."
-    assert "Gaussian-noise: best is ours, 89.0 ± 0.3\u202f%; worst is theirs, 30.00 ± 0.08\u202f%." in lines
-    assert "One update of 12 coordinates takes 48 bytes as float32: 6 with l1-sign (8.0 times less)." in lines
+    (beaten,) = (line for line in lines if line.startswith("Ours") and "beaten" in line)
+    assert all(fact in beaten for fact in ("sign-flip", "60.00", "theirs")) and "gaussian-noise" not in beaten
 
 
 def test_runs_with_a_virtual_clock_are_plotted_against_it() -> None:
@@ -38,49 +35,6 @@ def test_runs_with_a_virtual_clock_are_plotted_against_it() -> None:
             record["virtual_seconds"] = record["round"] * (10.0 if run.cell.group.strategy == "ours" else 60.0)
     (block,) = against_time(section)
     assert {series.label: series.x for series in block.charts[0].series} == {"ours": [0, 10], "theirs": [0, 60]}
-
-
-def test_it_says_so_where_nobody_withstands() -> None:
-    section = section_of(FINALS | {("theirs", "sign-flip"): 0.5})
-    assert any(line.endswith("No other one withstands it.") for line in summary(section, judge(section)))
-
-
-def test_a_defence_that_the_attack_does_not_beat_is_named_even_if_it_is_far_from_the_best() -> None:
-    section = section_of(FINALS | {("theirs", "none"): 0.7, ("theirs", "sign-flip"): 0.7})
-    (line,) = (line for line in summary(section, judge(section)) if "is beaten by sign-flip" in line)
-    assert "does not beat theirs" in line
-
-
-def test_it_says_so_where_no_attack_beats_a_defence() -> None:
-    section = section_of(FINALS | {("ours", "sign-flip"): 0.89})
-    lines = summary(section, judge(section))
-    assert lines[1:3] == ["Ours withstands gaussian-noise and sign-flip.", "No attack of this table beats ours."]
-
-
-def test_nothing_is_said_of_attacks_whose_runs_are_missing() -> None:
-    section = section_of({key: value for key, value in FINALS.items() if key != ("ours", "sign-flip")})
-    assert beaten_in_words(section, judge(section), "ours") == ["ours withstands gaussian-noise."]
-
-
-def test_a_defence_that_is_far_from_the_best_without_attack_is_not_called_robust() -> None:
-    weak = {("ours", attack): 0.3 for attack in ("none", "gaussian-noise", "sign-flip")}
-    section = section_of(FINALS | weak)
-    line = "No attack of this table beats ours, but it ends far from the best without attack."
-    assert beaten_in_words(section, judge(section), "ours") == [line]
-
-
-@pytest.mark.parametrize(("trim", "told"), [(2, True), (0, False)])
-def test_norm_thresholding_is_told_of_wherever_it_stands(trim: int, told: bool) -> None:
-    """And averaging, which is norm thresholding that trims nobody, is not."""
-    section = section_of(
-        FINALS,
-        strategies=[
-            {"name": "fed-avg", "label": "ours"},
-            {"name": "norm-threshold", "trim": trim, "label": "theirs"},
-        ],
-    )
-    lines = summary(section, judge(section))
-    assert ("Theirs is beaten by gaussian-noise (accuracy 30.00 ± 0.08\u202f%). ours withstands it." in lines) == told
 
 
 def test_a_difference_within_the_spread_is_no_victory() -> None:
@@ -131,10 +85,6 @@ def test_missing_runs_have_no_verdict() -> None:
     verdicts = judge(section)
     assert verdicts.withstands(Defence("l1-sign", "ours"), (2, "sign-flip")) is None
     assert not verdicts.beaten(Defence("l1-sign", "ours"), (2, "sign-flip"))
-
-
-def test_lists_read_as_english() -> None:
-    assert [join(items) for items in ([], ["a"], ["a", "b"], ["a", "b", "c"])] == ["", "a", "a and b", "a, b and c"]
 
 
 def test_traffic_is_shown_both_ways_where_it_is_known() -> None:

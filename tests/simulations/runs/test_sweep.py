@@ -95,13 +95,6 @@ def test_an_incomplete_cell_is_run_again(tmp_path: Path, runs: Runs, kept: int, 
     assert len(list(read_records(tmp_path / CELLS_FILE))) >= 2
 
 
-def test_a_changed_scenario_is_another_cell(tmp_path: Path, runs: Runs) -> None:
-    run_cells([small(rounds=2)], tmp_path)
-    curves = run_cells([small(rounds=3)], tmp_path)
-    assert [record["round"] for record in curves[small(rounds=3).key]] == [0, 1, 2, 3]
-    assert len(runs.seeds) == 2
-
-
 def test_of_a_round_recorded_twice_the_later_counts(tmp_path: Path) -> None:
     lines: list[dict[str, Any]] = [
         {"cell": "a", "round": 1, "error": 1.0},

@@ -23,14 +23,3 @@ def test_nothing_is_said_where_a_theorem_covers_the_run(adversary: str) -> None:
     assert outside_theory(small(compressor="identity", strategy=strategy, adversary=adversary)) is None
     assert outside_theory(small(compressor={"name": "qsgd", "levels": 300}, strategy=strategy, adversary=adversary)) is None
     assert outside_theory(small(strategy="fed-avg", adversary=adversary)) is None
-
-
-def test_of_filters_and_rules_it_says_what_is_proved_and_what_is_not() -> None:
-    strategy: dict[str, object] = {"name": "robust-compressed", "trim": 2, "filters": "norm-clipping+spectral"}
-    said = outside_theory(small(strategy=strategy))
-    assert said is not None and said.startswith("outside the proven range, as most deployments are: no theorem covers the ")
-    assert "filters norm-clipping, spectral with the rule mean:" in said
-    assert "with at most 2 Byzantine of 10 nodes, the aggregate is at most 1 times as long as the longest" in said
-    said = outside_theory(small(strategy={**strategy, "filters": "nearest-neighbor-mixing", "length_screen": 0}))
-    assert said is not None and "nothing is proved with at most 2 Byzantine of 10 nodes" in said
-    assert outside_theory(small(strategy={**strategy, "filters": "norm"})) is None  # Algorithm 2

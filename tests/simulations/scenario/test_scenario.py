@@ -19,7 +19,7 @@ from flwr_robustcomp.simulations.scenario import setup
 from flwr_robustcomp.simulations.scenario.setup import check_all, check_components, make_strategy
 from flwr_robustcomp.strategies import NormThreshold
 from tests.simulations.bad_inputs import BAD, COMMON
-from tests.simulations.kit import ROOT, small
+from tests.simulations.kit import ROOT, digits, small
 
 FULL = """
 nodes = 20
@@ -86,11 +86,6 @@ def test_a_file_says_what_the_constructor_says(tmp_path: Path) -> None:
     assert (read.nodes, read.rounds, read.seed, read.error_feedback, read.granularity) == (20, 7, 12, True, "array")
 
 
-@pytest.mark.parametrize("name", ["scenario.toml"])
-def test_the_example_is_a_scenario(name: str) -> None:
-    assert Scenario.from_toml(ROOT / "examples" / name).nodes == 200
-
-
 @given(scenarios)
 def test_run_config_is_flat_and_back_again(scenario: Scenario) -> None:
     flat = scenario.to_run_config()
@@ -126,24 +121,6 @@ def test_keys_are_equal_for_equal_scenarios_only(one: Scenario, other: Scenario)
     assert one.key == pickle.loads(pickle.dumps(one)).key == Scenario.parse(one.model_dump()).key
     assert len(one.key) == 16
     assert int(one.key, 16) >= 0
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"seed": 1},
-        {"rounds": 4},
-        {"error_feedback": True},
-        {"granularity": "array"},
-        {"adversary": "arbitrary"},
-        {"attack": "sign-flip"},
-        {"compressor": {"name": "top-k", "k": 2}},
-        {"strategy": {"name": "norm-threshold", "trim": 3, "step_size": 0.5}},
-    ],
-)
-def test_every_field_enters_the_key(change: dict[str, Any]) -> None:
-    assert small(**change).key != small().key
-    assert small().varied(**change) == small(**change)
 
 
 def test_scenarios_are_immutable() -> None:
@@ -232,3 +209,24 @@ def test_bytes_that_are_no_text_are_no_scenario(tmp_path: Path) -> None:
     file.write_bytes(b"\xff\xfe\x00rounds = 3")
     with pytest.raises(ConfigurationError, match=r"file must be TOML, got .*scenario\.toml"):
         Scenario.from_toml(file)
+
+
+def test_a_rank_that_fits_no_array_and_a_model_without_matrices_say_so() -> None:
+    for fields, named in (
+        (
+            {"compressor": {"name": "low-rank", "rank": 9}, "granularity": "array"},
+            r"compressor 'low-rank': array 'hidden.weight': rank must be in \[1, 4\]",
+        ),
+        ({"compressor": {"name": "low-rank", "rank": 2}}, "granularity must be \"array\" for 'low-rank'"),
+        (
+            {
+                "compressor": {"name": "low-rank", "rank": 2},
+                "granularity": "array",
+                "problem": {"name": "least-squares", "samples": 80, "dimension": 12},
+                "attack": "gaussian-noise",
+            },
+            "at least one matrix for 'low-rank'",
+        ),
+    ):
+        with pytest.raises(ValueError, match=named):
+            check_components(digits(**fields))

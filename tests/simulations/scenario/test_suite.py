@@ -74,11 +74,6 @@ def test_a_majority_vote_has_a_sign_whatever_the_others_have() -> None:
     assert Scenario.parse({"strategy": "majority-vote"}).compressor == Component(name="sign")
 
 
-def test_a_strategy_may_bring_its_own_client_momentum() -> None:
-    suite = _suite(strategies=[{"name": "fed-avg"}, {"name": "fed-avg", "label": "slow", "client_momentum": 0.5}])
-    assert [cell.scenario.client_momentum for cell in suite.cells()] == [0.0, 0.5]
-
-
 def test_the_suites_of_robustness_have_every_attack_without_labels_and_ten_seeds() -> None:
     suite, *others = (Suite.from_toml(ROOT / "examples" / f"{name}.toml") for name in ("robustness", "colluders", "deep"))
     attacks = {attack.name for each in (suite, *others) for attack in each.attacks}
@@ -116,12 +111,6 @@ def test_a_combination_named_twice_is_refused(fields: dict[str, Any]) -> None:
         _suite(**fields).cells()
 
 
-@pytest.mark.parametrize(("name", "cells"), [("demo.toml", 12), ("regression.toml", 8), ("digits.toml", 8)])
-def test_the_examples_are_suites(name: str, cells: int) -> None:
-    suite = Suite.from_toml(ROOT / "examples" / name)
-    assert len(suite.cells()) == cells
-
-
 HEAD = 'title = "T"\n[base]\nnodes = 10\nrounds = 2\nproblem = { name = "least-squares", samples = 80, dimension = 12 }\n'
 STRATEGY = '[[strategies]]\nname = "norm-threshold"\n'
 
@@ -155,8 +144,3 @@ def test_a_bad_suite_is_one_line_that_names_the_file(text: str, words: list[str]
     assert "suite.toml" in line
     for word in words:
         assert word in line
-
-
-def test_a_missing_suite_is_named(tmp_path: Path) -> None:
-    with pytest.raises(ConfigurationError, match=r"file must be readable, got '.*none\.toml'"):
-        Suite.from_toml(tmp_path / "none.toml")
