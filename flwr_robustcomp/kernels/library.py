@@ -47,7 +47,6 @@ _TYPES = {"p": ctypes.c_void_p, "n": ctypes.c_size_t, "u": ctypes.c_uint64}
 _ARGUMENTS = {
     "add_folded": "pppnnnnn",
     "add_signs": "pnnpnppn",
-    "add_uncut": "pnnppnppppnp",
     "any_in_runs": "ppppn",
     "clipped_planes": "pppppppppnnnppppnnnnnnu",
     "clipped_sum": "pppppppppnnnpn",

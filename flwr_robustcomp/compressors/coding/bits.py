@@ -72,9 +72,17 @@ def count_bits(body: bytes) -> int:
 
 def pack_uints(values: npt.NDArray[np.unsignedinteger], width: int) -> bytes:
     """Pack n integers of ``width`` <= 32 bits each into ceil(n * width / 8) bytes, least significant bit first."""
-    container = np.min_scalar_type(2**width - 1)
-    bits = np.unpackbits(np.ascontiguousarray(values, container).view(np.uint8), bitorder="little")
-    return np.packbits(bits.reshape(-1, 8 * container.itemsize)[:, :width].ravel(), bitorder="little").tobytes()
+    groups = values.size // 8 + 1  # eight integers fill ``width`` bytes
+    padded = np.zeros((groups, 8), np.uint32)
+    padded.reshape(-1)[: values.size] = values
+    words = np.zeros((width // 8 + 1, groups), np.uint64)
+    for k in range(8):
+        word, shift = divmod(k * width, 64)
+        column = padded[:, k].astype(np.uint64)
+        words[word] |= column << shift
+        if shift + width > 64:
+            words[word + 1] |= column >> 64 - shift
+    return np.ascontiguousarray(words.T).view(np.uint8)[:, :width].tobytes()[: packed_size(values.size, width)]
 
 
 def unpack_uints(body: bytes, count: int, width: int) -> npt.NDArray[np.uint32]:
@@ -82,10 +90,12 @@ def unpack_uints(body: bytes, count: int, width: int) -> npt.NDArray[np.uint32]:
     groups = count // 8 + 1  # eight integers fill ``width`` bytes
     padded = b"".join([body, bytes(width + 8)])
     word_at_byte = np.ndarray((groups, width + 1), "<u8", padded, strides=(width, 1))
-    first_bits = width * np.arange(8, dtype=np.uint64)
-    words = word_at_byte[:, first_bits // 8]
-    words >>= first_bits % 8
-    return words.astype(np.uint32).reshape(-1)[:count] & np.uint32(2**width - 1)
+    values = np.empty((groups, 8), np.uint32)
+    for k in range(8):
+        byte, shift = divmod(k * width, 8)
+        values[:, k] = word_at_byte[:, byte] >> shift
+    values &= 2**width - 1
+    return values.reshape(-1)[:count]
 
 
 def pack_codes(codes: npt.NDArray[np.uint8], width: int) -> bytes:

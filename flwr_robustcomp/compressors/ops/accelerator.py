@@ -265,21 +265,6 @@ def upper_gram(plus: Bitmaps, minus: Bitmaps | None, scales: Doubles, pieces: Pi
     return products
 
 
-@_accelerates
-def add_uncut(
-    out: Floats, plus: Bitmaps, minus: Bitmaps | None, pieces: Pieces, order: Integers, weights: Floats, cut: int
-) -> tuple[Integers, Integers]:
-    """Accelerate `sign_ranks.add_uncut`."""
-    k = len(plus)
-    counts = np.empty((len(pieces), k, 2), np.uint16)
-    add = _kernel_for("add_uncut", out)
-    bodies = address(_pointers(plus)), None if minus is None else address(_pointers(minus))
-    arguments = (*bodies, k, *map(address, (pieces.starts, pieces.blocks, order, weights)), cut, address(counts))
-    in_parts(lambda first, last: add(address(out), first, last, *arguments), len(pieces), steps=out.size * k // 8, unit=1)
-    by_block = pieces.by_block(counts)
-    return by_block[..., 0], by_block[..., 1]
-
-
 # -- norms, runs and casts -----------------------------------------------------------------------------------------------------
 
 

@@ -15,16 +15,17 @@ Once a coordinate has more than b positives and more than b negatives, all later
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp.compressors.ops import accelerator
 from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps, blocks_in
 from flwr_robustcomp.compressors.ops.namespace import (
     Floats,
     Integers,
 )
-from flwr_robustcomp.compressors.ops.signs import GROUP, Pieces, alike, codes_of, subset_sums
+from flwr_robustcomp.compressors.ops.signs import GROUP, alike, codes_of, subset_sums
 
 _WORDS = 1 << 11
 """How many 64-bit words of each vector's sign bits NumPy processes at once. A few hundred such chunks fit in a core's cache."""
@@ -33,26 +34,25 @@ Words = npt.NDArray[np.uint64]
 _ALL = np.uint64(0xFFFF_FFFF_FFFF_FFFF)
 
 
-@accelerator.add_uncut
 def add_uncut(
     out: Floats,
     plus: Bitmaps,
     minus: Bitmaps | None,
-    pieces: Pieces,
+    sizes: Sequence[int],
     order: Integers,
     weights: Floats,
     cut: int,
 ) -> tuple[Integers, Integers]:
     """Add the coordinate-wise trimmed sum of k sign vectors, given as NumPy's bitmaps ``plus`` and ``minus``, to ``out``.
 
-    A vector consists of the blocks of the ``pieces``, each with its own scale. In each, ``order`` ranks the vectors by
+    A vector consists of blocks of these ``sizes``, each with its own scale. In each, ``order`` ranks the vectors by
     scale and ``weights`` holds the sorted scales. ``cut`` values are trimmed from each end of every coordinate. Returns the
     counts of non-zero and of untrimmed entries, each shape (blocks, k).
     """
     above = plus.stacked()
     below = None if minus is None else minus.stacked()
     counts = np.zeros((2, *order.shape), np.int64)
-    for block, count, start, size in alike(pieces.sizes, _WORDS):
+    for block, count, start, size in alike(sizes, _WORDS):
         blocks, block_order = slice(block, block + count), order[block : block + count].T  # (k, count)
         positive = _ranked(blocks_in(above, start, size, count), block_order)  # (k, count, words)
         negative = (

@@ -10,7 +10,6 @@ from flwr_robustcomp.compressors.ops.columns import Signs
 from flwr_robustcomp.compressors.ops.namespace import Floats
 from flwr_robustcomp.compressors.ops.norms import total
 from flwr_robustcomp.compressors.ops.sign_ranks import add_uncut
-from flwr_robustcomp.compressors.ops.signs import Pieces
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.rules.base import Mass
 
@@ -43,5 +42,5 @@ def add_uncut_signs(out: Floats, signs: Signs, chosen: npt.NDArray[np.intp], fac
     weights = np.take_along_axis(scales.T, order, axis=1).astype(out.dtype)
     plus = Bitmaps.of_bytes([signs.plus[i] for i in chosen])
     minus = None if signs.minus is None else Bitmaps.of_bytes([signs.minus[i] for i in chosen])
-    counts = add_uncut(out, plus, minus, Pieces.of(signs.sizes), order, weights, cut)
+    counts = add_uncut(out, plus, minus, signs.sizes, order, weights, cut)
     return Mass(*(total(scales.T * count) for count in counts))

@@ -6,7 +6,6 @@ from functools import reduce
 
 import numpy as np
 import numpy.typing as npt
-import pytest
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
@@ -14,7 +13,7 @@ from flwr.serverapp.strategy import FedTrimmedAvg
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp import from_arrays, kernels, to_arrays
+from flwr_robustcomp import from_arrays, to_arrays
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.compressors.coding.bits import pack_bits, unpack_bits
 from flwr_robustcomp.compressors.ops.columns import Signs
@@ -81,29 +80,9 @@ def test_every_sum_is_the_loops(case: tuple[Signs, Rows, int], dtype: type[np.fl
         thirds = [slice(start, min(start + 3, first + 8)) for start in range(first, min(first + 8, k), 3)]
         up, down = (reduce(np.add, [reduce(np.add, side[third]) for third in thirds]) for side in kept)
         wanted += up - down
-    for target in kernels.available():
-        out = before.copy()
-        with kernels.using(target):
-            add_uncut_signs(out, signs, np.arange(k), np.full(k, 0.1), cut)
-        assert out.tobytes() == wanted.tobytes(), target
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("zeros", [False, True])
-def test_threads_and_targets_agree_on_many_vectors(zeros: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    rng = np.random.default_rng(0)
-    sizes = [4096] * 80 + [2048, 512, 8, 2]
-    values = rng.integers(-1, 2, (70, sum(sizes))).astype(np.float64)
-    signs, _ = _signs(values, rng.uniform(0.5, 2, (70, len(sizes))), sizes, zeros=zeros)
-    found = set()
-    for threads in (1, 3):
-        monkeypatch.setattr(torch, "get_num_threads", lambda count=threads: count)
-        for target in kernels.available():
-            out = np.zeros(sum(sizes), np.float32)
-            with kernels.using(target):
-                mass = add_uncut_signs(out, signs, np.arange(70), np.ones(70), 8)
-            found.add(out.tobytes() + mass.total.tobytes() + mass.survived.tobytes())
-    assert len(found) == 1
+    out = before.copy()
+    add_uncut_signs(out, signs, np.arange(k), np.full(k, 0.1), cut)
+    assert out.tobytes() == wanted.tobytes()
 
 
 @given(st.integers(1, 9), st.integers(0, 2**32))
