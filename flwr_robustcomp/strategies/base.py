@@ -26,6 +26,7 @@ from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.flower.builtin import check_nodes
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.private import check_wrapped
+from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.nodes.ledger import Count
 from flwr_robustcomp.strategies.nodes.renumbering import renumbered
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, Sampler, gather_nodes
@@ -37,7 +38,7 @@ from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, of_transport
-from flwr_robustcomp.strategies.server.server import Aggregate, StagedDefence
+from flwr_robustcomp.strategies.server.server import Aggregate, Server, StagedDefence
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.server_step import check_vectors
 from flwr_robustcomp.strategies.state import Entry, Tensors
@@ -226,8 +227,11 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             weight_required=weight_required,
             arrays_key=self.arrayrecord_key,
         )
-        transport = Transport(receiver, on_round=on_round, policy=policy, downlink=downlink, arrivals=arrivals)
-        self._serve(transport)
+        require(arrivals is None or isinstance(arrivals, Arrivals), "arrivals", arrivals, "an Arrivals")
+        arrivals = arrivals or Arrivals()
+        history = RunHistory(on_round, policy, arrivals)
+        transport = Transport(receiver, history.nodes, history.policy, downlink, arrivals)
+        self._serve(Server(transport, history))
         transport.evaluation.weight_required = self.evaluate_metrics_aggr_fn is not median_metrics  # medians use no weights
         require(radius is None or radius > 0, "radius", radius, "positive or None")
         self._projection_radius = radius

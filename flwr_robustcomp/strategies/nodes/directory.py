@@ -51,6 +51,20 @@ class NodeDirectory:
         """The roster, or for a strategy that takes none, one that only knows the partitions."""
         return self.roster or Roster().resolved(self.partitions)
 
+    @property
+    def labels(self) -> Mapping[int, str]:
+        """How the log names the nodes, by id."""
+        return self.ledger.names
+
+    @property
+    def left_out(self) -> int:
+        """How many sites a rollback leaves out."""
+        return self.exclusion.count
+
+    def admitted(self, messages: Iterable[Message]) -> list[Message]:
+        """Return the messages to the nodes that are not left out."""
+        return self.exclusion.admitted(messages)
+
     def look_up(self, grid: Grid) -> None:
         """Find the partitions and the excluded nodes among those that are connected now."""
         self.partitions = dict(partitions_on(grid) or {})

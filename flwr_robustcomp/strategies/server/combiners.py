@@ -58,6 +58,7 @@ class AppStrategy:
 
     adapter: StrategyAdapter
     transport: Transport
+    is_first_round: bool
 
     def describe(self, plan: RoundPlan) -> RoundPlan:
         """Return the plan with the properties of the strategy. The app may replace it between rounds."""
@@ -83,11 +84,10 @@ class AppStrategy:
     def prepare(self, validated: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
         """Reject the replies that would break the strategy. Zero padding moves the start of the step, past the stages."""
         receiver = self.transport.receiver
-        is_first_round = not self.transport.history.reports
         has_model = receiver.expected.has_model
-        warn = has_model and is_first_round and plan.step_size == 1
+        warn = has_model and self.is_first_round and plan.step_size == 1
         receiver.choose(validated, trim)
-        self.adapter.screen(validated, receiver.expected, trim, self.transport.history.nodes.known, warn=warn)
+        self.adapter.screen(validated, receiver.expected, trim, self.transport.nodes.known, warn=warn)
         arrays_replaced = False
         if has_model and self.adapter.may_sum and plan.step_size == 1 and not plan.private:
             arrays_replaced = receiver.rebase(validated, self.transport.downlink_encoder.model_of)
@@ -102,7 +102,7 @@ class AppStrategy:
             )
         from flwr_robustcomp.strategies.hosting.dense_aggregation import DenseAggregation  # noqa: PLC0415 - not for the default
 
-        return DenseAggregation(self.adapter, self.transport.history.nodes.roster or Roster()).combine(updates, trim)
+        return DenseAggregation(self.adapter, self.transport.nodes.roster or Roster()).combine(updates, trim)
 
 
 def _trims_of(strategy: object) -> tuple[int | float, ...]:

@@ -31,7 +31,6 @@ from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.server import Server
-from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG
 
@@ -108,7 +107,6 @@ class PackedStrategy(Strategy):
     packing: Packing = of_transport("packing")
     arrivals: Arrivals = of_transport("arrivals")
     receiver: UpdateReceiver = of_transport("receiver")
-    history: RunHistory = of_transport("history")
     downlink_encoder: DownlinkEncoder = of_transport("downlink_encoder")
     _train_config: Mapping[str, float] = {}  # joins the config of every training round
     _is_uncompressed: bool | None = None  # whether the whole first model travels exactly; unknown under a wrapper's start
@@ -118,9 +116,20 @@ class PackedStrategy(Strategy):
         super().__init_subclass__(**options)
         supervise_start(cls, lambda strategy: strategy)
 
-    def _serve(self, transport: Transport) -> None:
-        self._server = Server(transport)
-        self.ledger, self.reports = transport.history.ledger, transport.history.reports
+    def _serve(self, server: Server) -> None:
+        self._server = server
+        self.ledger = server.history.ledger
+        self.reports = server.history.reports
+
+    @property
+    def history(self) -> RunHistory:
+        """The run's reports, and the parts that follow them."""
+        return self._server.history
+
+    @history.setter
+    def history(self, value: RunHistory) -> None:
+        if "_server" in vars(self):
+            self._server.history = value
 
     def _host(self, adapter: StrategyAdapter) -> None:
         """Let the app's own strategy sample, combine the updates and aggregate the evaluations from now on."""

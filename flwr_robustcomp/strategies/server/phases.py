@@ -68,8 +68,8 @@ class Skip(Exception):
         self.metrics = metrics
 
 
-def admit(replies: Replies, transport: Transport) -> Round:
-    """Return the defence's input, if the replies meet the quorum and may move the model."""
+def admit(replies: Replies, transport: Transport, resting: int) -> Round:
+    """Return the defence's input, if the replies meet the quorum and may move the model. ``resting`` nodes sit out."""
     validated = replies.validated
     request = replies.request
     shortfall = transport.policy.shortfall(len(validated.accepted), validated.voters)
@@ -89,7 +89,7 @@ def admit(replies: Replies, transport: Transport) -> Round:
         missing = validated.missing if transport.arrivals.cuts else 0
         malformed = {rejection.node_id for rejection in validated.rejected if rejection.reason not in NO_GARBAGE}
         silent = asked - malformed - {update.node_id for update in validated.accepted}
-        absent = max(0, len(silent) - missing) + transport.history.sampling.resting
+        absent = max(0, len(silent) - missing) + resting
     known_norms = {}
     if request.sort_order is not None:
         known_norms[request.sort_order] = _norms(replies, request.sort_order)
@@ -102,7 +102,7 @@ def admit(replies: Replies, transport: Transport) -> Round:
         validated.accepted,
         validated.rejected,
         transport.policy,
-        left_out=transport.history.nodes.exclusion.count,
+        left_out=transport.nodes.left_out,
         missing=missing,
         absent=absent,
         known_norms=known_norms,
@@ -111,7 +111,7 @@ def admit(replies: Replies, transport: Transport) -> Round:
         full_norms=validated.full_norms,
         stand_ins=frozenset(validated.staleness),
         needs_terms=replies.plan.reads_updates,
-        labels=transport.history.ledger.names,
+        labels=transport.nodes.labels,
         models={node: group.model for group in request.groups for node in group.nodes} if len(request.groups) > 1 else {},
         groups=request.groups if replies.plan.runs_own_code and not replies.plan.private else (),
         conditions=replies.plan.conditions,

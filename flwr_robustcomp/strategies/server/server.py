@@ -24,23 +24,17 @@ from flwr_robustcomp.strategies.defence.log import log_new
 from flwr_robustcomp.strategies.defence.stage import SteppedModel
 from flwr_robustcomp.strategies.defence.update import Update
 from flwr_robustcomp.strategies.flower.guards import Guard
-from flwr_robustcomp.strategies.flower.private import (
-    accountant_of,
-    check_buffers,
-    check_model,
-    enclosing_wrapper,
-    is_clipped,
-    wrapper_in,
-)
-from flwr_robustcomp.strategies.flower.private_mean import calibrated
-from flwr_robustcomp.strategies.hosting import Combined, StrategyAdapter
-from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
-from flwr_robustcomp.strategies.nodes.sampling import Sampler
+from flwr_robustcomp.strategies.hosting import StrategyAdapter
+from flwr_robustcomp.strategies.monitoring.history import RunHistory
+from flwr_robustcomp.strategies.monitoring.monitor import Monitor
+from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
+from flwr_robustcomp.strategies.nodes.sampling import Sampler, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import MetricBound
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.combiners import AppStrategy, Combiner, PackedMean
+from flwr_robustcomp.strategies.server.gauges import gauges_of
 from flwr_robustcomp.strategies.server.phases import (
     Replies,
     RoundResult,
@@ -52,9 +46,10 @@ from flwr_robustcomp.strategies.server.phases import (
     select,
     skipping,
 )
-from flwr_robustcomp.strategies.server.transport import Transport
+from flwr_robustcomp.strategies.server.privacy import Privacy, privacy_of
+from flwr_robustcomp.strategies.server.transport import Offer, Transport
 from flwr_robustcomp.strategies.state import from_records, to_records
-from flwr_robustcomp.wire.privacy import Spent
+from flwr_robustcomp.wire.flower.grids import grids_in, is_simulated
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.defence.chain import Defence
@@ -92,19 +87,21 @@ class StageStates:
 
 @dataclass(eq=False)
 class Server:
-    """Runs the rounds with four parts: the `transport`, the controller of the `bits`, a defence, and the `combiner`.
+    """Runs the rounds with the `transport`, the controller of the `bits`, a defence and the `combiner`, into the `history`.
 
     The strategy passes its defence with each round's replies, and the server keeps the stages' states. ``adapter`` runs the
     app's own strategy, if there is one.
     """
 
     transport: Transport
+    history: RunHistory
     adapter: StrategyAdapter | None = None
     bits: BitController = field(init=False)
     plan: RoundPlan = field(init=False, default=RoundPlan())  # of the latest training round
     stage_states: StageStates = field(init=False, default=StageStates())
     remainders: Remainders = field(init=False, default_factory=Remainders)
     logged: set[str] = field(init=False, default_factory=set)  # the topics of the defence's notices so far
+    privacy: Privacy = field(init=False, default_factory=Privacy)  # of the latest training round
     guard: Guard = field(init=False, default_factory=Guard)
 
     def __post_init__(self) -> None:
@@ -121,12 +118,17 @@ class Server:
         """The part that makes the next model."""
         if self.adapter is None:
             return PackedMean()
-        return AppStrategy(self.adapter, self.transport)
+        return AppStrategy(self.adapter, self.transport, is_first_round=not self.history.reports)
 
     @property
-    def private(self) -> bool:
-        """Whether the app's strategy is wrapped for differential privacy."""
-        return self.adapter is not None and self.adapter.private
+    def nodes(self) -> NodeDirectory:
+        """The nodes' names and standings."""
+        return self.history.nodes
+
+    @property
+    def monitor(self) -> Monitor:
+        """The part that makes the findings. A resume replaces it."""
+        return self.history.monitor
 
     def described(self, plan: RoundPlan) -> RoundPlan:
         """Return a plan with the properties of the combiner and the arrivals, which the app may change between rounds."""
@@ -141,18 +143,49 @@ class Server:
 
         ``renumber`` moves the strategy's state from the former ids of some sites to their new ones.
         """
+        history, transport = self.history, self.transport
         self.stage_states = StageStates(self.stage_states.latest)
-        with self.transport.history.guarding(arrays):
-            self._check_private_model(arrays)
-            self.transport.check_begun(grid, sampler.strategy)
-            messages = self.transport.sample(plan.number, grid, sampler)
+        with history.guarding(arrays):
+            self.privacy = privacy_of(self.adapter, arrays, transport.packing)
+            transport.check_begun(grid, sampler.strategy, is_first_round=not history.reports)
+            messages = self._sample(plan.number, grid, sampler)
             # Only now, because sites connect while sampling waits for them.
-            if new_ids := self.transport.history.nodes.recognise(grid, [each.metadata.dst_node_id for each in messages]):
+            if new_ids := self.nodes.recognise(grid, [message.metadata.dst_node_id for message in messages]):
                 renumber(new_ids)
-            self.bits.begin_round(plan, self.transport.receiver.packing)
+            self.bits.begin_round(plan, transport.receiver.packing)
             self.plan = self._completed(plan, arrays, grid, messages)
-            self.transport.check_private(self.plan.private)
-            return self.transport.ask_to_train(self.plan, self.bits, arrays, messages, grid, sampler.options.configrecord_key)
+            messages = transport.ask_to_train(self.plan, self._offer, arrays, messages, grid, history.sampling.fewest)
+            self.monitor.enter_round(self.plan)
+            if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
+                history.releases.ask(messages, sampler.options.configrecord_key, first=not history.reports)
+            return self._pack(arrays, messages, grid)
+
+    def _sample(self, server_round: int, grid: Grid, sampler: Sampler) -> list[Message]:
+        """Return the training messages as the strategy builds them. The first round raises if it has too few nodes."""
+        history = self.history
+        messages = []
+        if history.begin_round(server_round):
+            messages = history.sampling.sample(server_round, grid, sampler, is_first=server_round == 1 and history.is_new)
+        if self.transport.packing.unbiased is not None:
+            mark_rare_sampling(messages, len(list(grid.get_node_ids())), sampler.options.configrecord_key)
+        return messages
+
+    @property
+    def _offer(self) -> Offer:
+        return functools.partial(self.bits.offer, self.plan)
+
+    def _pack(self, arrays: ArrayRecord, messages: list[Message], grid: Grid) -> list[Message]:
+        """Return the messages with the model compressed."""
+        steps = self.monitor.steps
+        return self.transport.downlink_encoder.pack(
+            arrays,
+            messages,
+            grid,
+            longest_step=steps.longest,
+            step_gain=steps.gain,
+            hides_step=self.plan.nodes_clip,
+            folded=self.bits.downlink,
+        )
 
     def _completed(self, plan: RoundPlan, arrays: ArrayRecord, grid: Grid, messages: Sequence[Message]) -> RoundPlan:
         training = training_on(grid)
@@ -160,32 +193,30 @@ class Server:
         return replace(
             self.described(plan),
             nodes_clip=any(wire.offer.offered(message.content, "clipping_norm") for message in messages[:1]),
-            sampled=self.transport.history.sampling.leaves_out_nodes(len(messages)) if messages else plan.sampled,
+            sampled=self.history.sampling.leaves_out_nodes(len(messages)) if messages else plan.sampled,
             training=training.number,
             resumed=isinstance(grid, Grid) and training.resumed,  # the old API counts from 1
             branch=training.branch,
             one_model=self.plan.one_model,
         )
 
-    def _check_private_model(self, arrays: ArrayRecord) -> None:
-        """Refuse a model that a privacy wrapper, inside or around this package's strategy, would not protect whole."""
-        if self.adapter is not None and self.private:
-            check_model(wrapper_in(self.adapter.strategy), arrays)
-        outer = enclosing_wrapper()
-        if outer is not None:
-            check_model(outer, arrays)
-            check_buffers(outer, arrays, self.transport.packing)
-
     def replace_messages(self, server_round: int, arrays: ArrayRecord, grid: Grid, messages: list[Message]) -> list[Message]:
         """Take the messages that a subclass has made of those of `configure_train`, and compress their model."""
         self.plan = replace(self.plan, number=server_round)
-        return self.transport.ask_again(self.plan, self.bits, arrays, messages, grid)
+        messages = self.transport.ask_again(self.plan, self._offer, arrays, messages, grid)
+        self.history.releases.sent(messages)
+        return self._pack(arrays, messages, grid)
 
     def configure_evaluate(self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]]) -> list[Message]:
         """Return the evaluation messages, with the model compressed. Raise if all training so far failed with one error."""
-        with self.transport.history.guarding(arrays):
-            messages = self.transport.sample_evaluators(arrays, grid, sample, self.plan.trims)
-        return self.transport.pack(self.plan, self.bits, arrays, messages, grid)
+        history = self.history
+        with history.guarding(arrays):
+            history.patience.check_common_fault()
+            training_on(grid).model = arrays
+            history.progress.note_model(arrays)
+            sampled = [] if history.progress.stopped else list(sample())
+            messages = self.transport.ask_to_evaluate(sampled, grid, self.plan.trims)
+        return self._pack(arrays, messages, grid)
 
     # -- aggregating -------------------------------------------------------------------------------------------------------
 
@@ -200,8 +231,9 @@ class Server:
         replies = self._receive(later.number, messages)
         if self.adapter is not None and not replies.request.has_model:
             return self._pass_on(replies, self.adapter)
+        gauges = gauges_of(self.monitor, self.plan)
         try:
-            round_ = admit(replies, self.transport)
+            round_ = admit(replies, self.transport, self.history.sampling.resting)
             if defence is None:
                 outcome = None
                 report = report_undefended(replies, round_)
@@ -212,36 +244,28 @@ class Server:
                 self._note_moves(replies, round_, outcome)
 
             updates = select(replies, round_, outcome, self.remainders)
-            aggregate_norm = self._aggregate_norm(updates)  # before the next model takes the aggregate's place
-            combined = self._combine(updates, replies.trim)
+            gauges.before_step(updates)
+            with self.history.guarding(), self.privacy.calibrating(len(replies.validated.asked), self.plan.trim):
+                combined = self.combiner.combine(updates, replies.trim)
             if combined.model is not None:
                 self.remainders = Remainders(combined.model.remainders)
             self._choose_bits(replies, self._step(combined.model, outcome, updates.step_size))
-            self._note_gain(updates, combined.model, aggregate_norm)
+            gauges.after_step(combined.model)
             result = finish(replies, report, outcome, combined)
         except Skip as skip:
             result = RoundResult(skip.report, replies.validated, metrics=skip.metrics)
         self.guard.bound.log("aggregate_train")
-        self._compare_variances(replies, result.arrays)
+        gauges.after_round(replies, result.arrays)
         self.transport.settle(replies.validated, result.arrays)
-        return self._with_privacy(result)
-
-    def _with_privacy(self, result: RoundResult) -> RoundResult:
-        """Add to the report what the accountant of the app's privacy wrapper has counted. It holds for every node."""
-        accountant = accountant_of(self.adapter.strategy) if self.adapter is not None and self.private else None
-        if accountant is None:
-            return result
-        spent = accountant.get_privacy_spent()
-        neighbours = accountant.config.neighboring_relation.value
-        privacy = dict.fromkeys(result.validated.asked, Spent(spent.epsilon, spent.delta, neighbours))
-        return replace(result, report=replace(result.report, privacy=privacy))
+        spent = self.privacy.spent(replies.validated.asked)
+        return replace(result, report=replace(result.report, privacy=spent)) if spent else result
 
     def _pass_on(self, replies: Replies, adapter: StrategyAdapter) -> RoundResult:
         """Give the app's strategy the replies of a round without a model. There is no update to defend."""
         from flwr_robustcomp.strategies.hosting.without_model import pass_on  # noqa: PLC0415 - not for the default
 
         validated = replies.validated
-        with self.transport.history.guarding():
+        with self.history.guarding():
             combined = pass_on(adapter, replies.report.round_, validated, replies.request, self.transport.policy, replies.trim)
         report = replace(replies.report, skipped=combined.skipped, quorum=combined.quorum)
         return RoundResult(report, validated, None if combined.model is None else combined.model.arrays, combined.metrics)
@@ -258,7 +282,7 @@ class Server:
         outcome = result.outcome
         if not isinstance(outcome, Outcome):
             raise outcome
-        self.transport.history.monitor.hear(result.measurements)
+        self.monitor.hear(result.measurements)
         log_new(result.measurements.notices, self.logged)
         if result.correct is None:
             return outcome
@@ -281,7 +305,7 @@ class Server:
         validated = transport.receive(messages)
         trim = min(trim_of(plan.trim, validated.voters), _largest_minority(len(validated.accepted)))
         arrays_replaced = self.combiner.prepare(validated, plan, trim)
-        request = transport.receiver.expected
+        request = transport.request
         plan = self.plan = replace(
             plan, one_model=not (arrays_replaced or request.personal), corrected=arrays_replaced or request.has_correction
         )
@@ -296,28 +320,19 @@ class Server:
         observed = self.bits.observe_replies(plan, validated, request, signals) if request.has_model else Observed()
         if arrays_replaced:  # an earlier update cannot be rebased, as the model that its node received is gone
             transport.suspend_stale_updates("the nodes replace some of the model's arrays")
-        return Replies(plan, request, validated, trim, observed, transport.report_traffic(server_round, validated))
+        return Replies(
+            plan, request, validated, trim, observed, transport.report_traffic(server_round, validated, self.history.byte_count)
+        )
 
     def _bound_metrics(self, replies: Sequence[Update | Evaluation], attackers: int, asked: int) -> None:
         """Set the bound on the means of these replies' metrics."""
         sent = {reply.node_id: reply.metrics for reply in replies}
-        history = self.transport.history
-        self.guard.bound = MetricBound(sent, attackers, history.nodes.roster or Roster(), history.ledger.names, asked)
+        self.guard.bound = MetricBound(sent, attackers, self.nodes.roster or Roster(), self.nodes.labels, asked)
 
     def _note_moves(self, replies: Replies, round_: Round, outcome: Outcome) -> None:
         """Show the monitor how far each update pulls the step."""
         norms = {**outcome.norms, **replies.validated.norms}
-        self.transport.history.monitor.note_moves(round_, norms, outcome.weights)
-
-    def _combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
-        with self.transport.history.guarding():
-            if self.adapter is None or not self.private:
-                return self.combiner.combine(updates, trim)
-            wrapper = wrapper_in(self.adapter.strategy)
-            asked = max(len(updates.validated.asked), 1)  # unlike the number of valid replies, this depends on no node's data
-            trimmed = min(trim_of(self.plan.trim, asked), _largest_minority(asked)) if is_clipped(wrapper) else 0
-            with calibrated(wrapper, has_own_code=self.adapter.has_own_code, counted=1 - trimmed / asked):
-                return self.combiner.combine(updates, trim)
+        self.monitor.note_moves(round_, norms, outcome.weights)
 
     def _step(self, model: NextModel | None, outcome: Outcome | None, step_size: float) -> Step | None:
         """Describe the step for the controller of the bits. The app's strategy may return no model, or one of another form."""
@@ -333,32 +348,7 @@ class Server:
         statistics = replies.bits.statistics
         if statistics is not None:
             self.bits.observe_step(statistics, step)
-            self.transport.history.savings = Savings.of(statistics)
-
-    def _aggregate_norm(self, updates: AcceptedUpdates) -> float | None:
-        """Return the norm of the defence's aggregate, if an optimiser may lengthen it.
-
-        Among several models, the app's step also undoes their differences, and says nothing of the nodes' lag.
-        """
-        if self.plan.private or not isinstance(updates, KeptUpdates):
-            return None
-        if updates.outcome.aggregate_norm is None and self.plan.may_lengthen_steps and self.plan.one_model:
-            return updates.step_norm()
-        return updates.outcome.aggregate_norm
-
-    def _note_gain(self, updates: AcceptedUpdates, model: NextModel | None, aggregate_norm: float | None) -> None:
-        """Keep for the downlink how far an optimiser has lengthened the aggregate, unless that lacks privacy's noise."""
-        if model is None or model.step is None or self.plan.private or not isinstance(updates, KeptUpdates):
-            return
-        self.transport.history.monitor.steps.note_gain(model.step, aggregate_norm)
-
-    def _compare_variances(self, replies: Replies, arrays: ArrayRecord | None) -> None:
-        """Let the monitor compare the running variances, unless noise for privacy would hide them."""
-        if not replies.validated.accepted or self.plan.private:
-            return
-        if arrays is not None and replies.request.layout.app_dtypes:
-            arrays = wire.to_arrays(wire.float_tensors(arrays))
-        self.transport.history.monitor.evidence.compare_variances(replies.validated.accepted, replies.request.model, arrays)
+            self.history.savings = Savings.of(statistics)
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], sum_up: Callable[[int, Sequence[Evaluation]], MetricRecord]
@@ -367,22 +357,22 @@ class Server:
 
         The app's own strategy aggregates if there is one, and otherwise ``sum_up``.
         """
-        accepted = self.transport.receive_evaluations(replies)
+        accepted = self.transport.receive_evaluations(replies, self.history.byte_count)
         evaluation = self.transport.evaluation
         if not accepted and not evaluation.rejected:
             return None
         sample = evaluation.sample(accepted)
-        self.transport.history.progress.hear_nodes(server_round, sample.replies, evaluation.attackers)
-        self.transport.history.check_evaluations(server_round, sample)
+        self.history.progress.hear_nodes(server_round, sample.replies, evaluation.attackers)
+        self.history.check_evaluations(server_round, sample)
         if self.adapter is not None:
             sum_up = self.adapter.sum_up
         self._bound_metrics(accepted, evaluation.attackers, len(evaluation.nodes))
-        with self.transport.history.guarding():
+        with self.history.guarding():
             result = sum_up(server_round, accepted)
         self.guard.bound.log("aggregate_evaluate")
-        self.transport.history.evaluated(server_round, result, "nodes")
+        self.history.evaluated(server_round, result, "nodes")
         result.update(evaluation.counts(len(accepted)))
-        result.update(self.transport.downlink_encoder.traffic.evaluation_metrics())
+        result.update(self.transport.evaluation_traffic())
         return result
 
     # -- checkpoints -------------------------------------------------------------------------------------------------------
@@ -391,7 +381,7 @@ class Server:
         """Return the records of the `ServerState`."""
         from flwr_robustcomp.strategies.server.state import HistoryState, ServerState  # noqa: PLC0415 - only for checkpoints
 
-        history = HistoryState.of(self.transport.history)
+        history = HistoryState.of(self.history)
         downlink = self.transport.downlink_encoder.save()
         return to_records(ServerState(history, downlink, self.bits.rate, self.remainders.by_label or None))
 
@@ -402,7 +392,7 @@ class Server:
         state = from_records(ServerState, records)
         encoder = self.transport.downlink_encoder
         encoder.resume(encoder.load(state.downlink))
-        state.history.apply_to(self.transport.history)
+        state.history.apply_to(self.history)
         self.bits = BitController(self.transport.packing, state.rate)
         self.remainders = Remainders(state.remainders or {})
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import functools
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from flwr.app import ArrayRecord, Message
@@ -12,19 +11,18 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.arraywise.folding import Subspace
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.strategies.bits.byte_count import Bytes, of_records, of_replies
-from flwr_robustcomp.strategies.bits.controller import BitController
+from flwr_robustcomp.strategies.bits.byte_count import ByteCount, Bytes, of_records, of_replies
 from flwr_robustcomp.strategies.core.filtering import Budget
 from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder, Traffic
-from flwr_robustcomp.strategies.monitoring.history import RunHistory
-from flwr_robustcomp.strategies.nodes.sampling import Sampler, mark_rare_sampling
-from flwr_robustcomp.strategies.nodes.trainings import training_on
+from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import Timing
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
-from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
+from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.collector import Collected, Collector, Reader
@@ -34,18 +32,21 @@ from flwr_robustcomp.strategies.streaming.grid import Link
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.flower import LOG, check_internals
 from flwr_robustcomp.wire.flower.callers import callers
-from flwr_robustcomp.wire.flower.grids import grids_in, is_simulated
+from flwr_robustcomp.wire.flower.grids import is_simulated
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.replies.stale_updates import StaleUpdates
 
 __all__ = ["Transport"]
 
+Offer = Callable[[Layout], Subspace]
+"""`BitController.offer`, for one round."""
+
 _PRIVATE = "under a wrapper for differential privacy, whose noise is meant for an update that counts once"
 
 
 class Transport:
-    """The server's communication: it samples nodes, compresses the model, waits for the replies, and validates them."""
+    """The server's communication: it records what the nodes are asked, waits for their replies, and validates them."""
 
     _collector: Collector | None = None  # of the current run
     _limited: LimitedPulls | None = None  # likewise
@@ -53,25 +54,28 @@ class Transport:
     def __init__(
         self,
         receiver: UpdateReceiver,
-        *,
-        on_round: Callable[[RoundReport], None] | None,
-        policy: Policy | None,
+        nodes: NodeDirectory,
+        policy: Policy,
         downlink: Downlink | None,
-        arrivals: Arrivals | None,
+        arrivals: Arrivals,
     ) -> None:
-        require(arrivals is None or isinstance(arrivals, Arrivals), "arrivals", arrivals, "an Arrivals")
-        self.arrivals = Arrivals() if arrivals is None else arrivals
         self.receiver = receiver
+        self.nodes = nodes
+        self.policy = policy
+        self.arrivals = arrivals
         self.packing = receiver.packing
         self._check_late_updates()
         self.evaluation = EvaluationReceiver(receiver.weight_key, weight_required=False)
-        self.history = RunHistory(on_round, policy, self.arrivals)
-        self.policy = self.history.policy
-        receiver.models_per_reply = self.policy.models_per_reply
+        receiver.models_per_reply = policy.models_per_reply
         if isinstance(downlink, Downlink):
             downlink = downlink.sparing(self.packing.uncompressed)
-        self.downlink_encoder = DownlinkEncoder(downlink, receiver.arrays_key, self.history.nodes.label)
+        self.downlink_encoder = DownlinkEncoder(downlink, receiver.arrays_key, nodes.label)
         self._ahead = Traffic()  # of the evaluation since the last training
+
+    @property
+    def request(self) -> RoundRequest:
+        """What the latest training round has asked of the nodes."""
+        return self.receiver.expected
 
     def _check_late_updates(self) -> None:
         """Refuse late updates with a compressor that changes in every round. `Arraywise` does, but can be repacked."""
@@ -94,7 +98,7 @@ class Transport:
         return {name: value for name, value in vars(self).items() if name not in ("_collector", "_limited")}
 
     def begin(self, grid: Grid, timeout: float | None, *, whole: bool | None, reader: Reader) -> Grid:
-        """Return a Grid that enforces reply deadlines and download limits; see `PackedStrategy.begin` for the options."""
+        """Return a Grid that enforces reply deadlines and download limits; see `CompressedStrategy.begin` for the options."""
         if self._collector is not None and self._collector.serves(grid):
             self.downlink_encoder.timeout = self.arrivals.limit(timeout)
             return grid
@@ -105,18 +109,19 @@ class Transport:
         self.close_stream()
         self.downlink_encoder.begin(self.arrivals.limit(timeout))
         link = Link(grid, self.arrivals, self.receiver.largest_reply, lambda messages: self.downlink_encoder.bundle(messages))
-        link.overdue.label = self.history.nodes.label
+        link.overdue.label = self.nodes.label
         self._collector = Collector(self, link, whole=whole, reader=reader)
         return self._collector.open(link, timeout)
 
-    def check_begun(self, grid: Grid, strategy: str) -> None:
+    def check_begun(self, grid: Grid, strategy: str, *, is_first_round: bool) -> None:
         """Warn or raise if reply deadlines cannot apply, because the run does not use the Grid from `begin`.
 
         ``strategy`` is a name for the message.
         """
         bypassed = self._collector is None or self._collector.bypassed
-        self._refuse_asynchronous(bypassed, "unless the rounds run on strategy.begin(grid)")
-        if self._collector is not None or self.history.reports or not isinstance(grid, Grid):
+        allowed = "false unless the rounds run on strategy.begin(grid)"
+        require(not (bypassed and self.arrivals.asynchronous), "arrivals.asynchronous", True, allowed)
+        if self._collector is not None or not is_first_round or not isinstance(grid, Grid):
             return
         starters = [type(owner).__name__ for _, owner in callers("flwr", {"start"}) if isinstance(owner, Strategy)]
         wrapper = starters[0] if starters else None
@@ -128,80 +133,47 @@ class Transport:
             raise ConfigurationError(f"arrivals.deadline and arrivals.surplus cannot apply, because {remedy}")
         LOG.warning("Deadlines and the straggler cut-off are off, because %s", remedy)
 
-    def check_private(self, private: bool) -> None:
-        """Raise for asynchronous rounds under differential privacy."""
-        self._refuse_asynchronous(private, _PRIVATE)
-
-    def _refuse_asynchronous(self, refused: bool, where: str) -> None:
-        require(not (refused and self.arrivals.asynchronous), "arrivals.asynchronous", True, f"false {where}")
-
-    def sample(self, server_round: int, grid: Grid, sampler: Sampler) -> list[Message]:
-        """Return the training messages as the strategy builds them. The first round raises if it has too few nodes."""
-        messages = []
-        if self.history.begin_round(server_round):
-            messages = self.history.sampling.sample(
-                server_round, grid, sampler, is_first=server_round == 1 and self.history.is_new
-            )
-        if self.packing.unbiased is not None:
-            mark_rare_sampling(messages, len(list(grid.get_node_ids())), sampler.options.configrecord_key)
-        return messages
-
     def ask_to_train(
-        self, plan: RoundPlan, bits: BitController, arrays: ArrayRecord, messages: list[Message], grid: Grid, config_key: str
+        self,
+        plan: RoundPlan,
+        offer: Offer,
+        arrays: ArrayRecord,
+        messages: list[Message],
+        grid: Grid,
+        fewest: Callable[[int], int],
     ) -> list[Message]:
-        """Record the model and the sampled nodes; return their messages with the server's offer, and the model compressed."""
-        self.history.nodes.look_up(grid)
-        if not plan.private:  # the noise counts on all sampled nodes, so those that are left out abstain instead
-            messages = self.history.nodes.exclusion.admitted(messages)
-        messages = self.receiver.ask(plan.number, arrays, messages, plan, functools.partial(bits.offer, plan))
-        self.history.monitor.enter_round(plan)
-        self._expect("train", grid, lambda: max(plan.quorum, self.history.sampling.fewest(len(messages))))
-        if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
-            self.history.releases.ask(messages, config_key, first=not self.history.reports)
-        return self.pack(plan, bits, arrays, messages, grid)
+        """Record the model and the sampled nodes, and return their messages with the server's ``offer``.
+
+        ``fewest`` returns the fewest replies with which a round of so many nodes counts.
+        """
+        self.nodes.look_up(grid)
+        if plan.private:  # the noise counts on all sampled nodes, so those that are left out abstain instead
+            require(not self.arrivals.asynchronous, "arrivals.asynchronous", True, f"false {_PRIVATE}")
+        else:
+            messages = self.nodes.admitted(messages)
+        asked = self.receiver.ask(plan.number, arrays, messages, plan, offer)
+        self._expect("train", grid, lambda: max(plan.quorum, fewest(len(asked))))
+        return asked
 
     def ask_again(
-        self, plan: RoundPlan, bits: BitController, arrays: ArrayRecord, messages: list[Message], grid: Grid
+        self, plan: RoundPlan, offer: Offer, arrays: ArrayRecord, messages: list[Message], grid: Grid
     ) -> list[Message]:
         """Like `ask_to_train`, for messages that replace those of the same round."""
-        messages = self.receiver.ask(plan.number, arrays, messages, plan, functools.partial(bits.offer, plan))
-        self.history.releases.sent(messages)
+        asked = self.receiver.ask(plan.number, arrays, messages, plan, offer)
         self._limit_downloads("train", grid)
-        return self.pack(plan, bits, arrays, messages, grid)
+        return asked
 
-    def sample_evaluators(
-        self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]], trims: Sequence[int | float]
-    ) -> list[Message]:
-        """Return the evaluation messages, and record their nodes. ``trims`` are the Byzantine nodes that training expects."""
-        self.history.patience.check_common_fault()
-        training_on(grid).model = arrays
-        self.history.progress.note_model(arrays)
-        sampled = []
-        if not self.history.progress.stopped:
-            sampled = list(sample())
-        self.history.nodes.look_up(grid)
-        sampled = self.history.nodes.exclusion.admitted(sampled)
-        left_out = self.history.nodes.exclusion.count
+    def ask_to_evaluate(self, messages: list[Message], grid: Grid, trims: Sequence[int | float]) -> list[Message]:
+        """Record the nodes of an evaluation, and return their messages. ``trims`` are the Byzantine nodes to expect."""
+        self.nodes.look_up(grid)
+        sampled = self.nodes.admitted(messages)
+        left_out = self.nodes.left_out
         budget = Budget(len(sampled), missing=0, absent=0, rejected=(), policy=self.policy, rounds_down=True, left_out=left_out)
-        self.evaluation.names = self.history.ledger.names
+        self.evaluation.names = self.nodes.labels
         attackers = max(map(budget.expected, trims), default=0)
         asked = self.evaluation.ask(sampled, attackers, self.receiver.models_per_reply)
         self._expect("evaluate", grid, lambda: max((len(asked) + 1) // 2, self.evaluation.needed))
         return asked
-
-    def pack(
-        self, plan: RoundPlan, bits: BitController, arrays: ArrayRecord, messages: list[Message], grid: Grid
-    ) -> list[Message]:
-        """Return the messages with the model compressed."""
-        return self.downlink_encoder.pack(
-            arrays,
-            messages,
-            grid,
-            longest_step=self.history.monitor.steps.longest,
-            step_gain=self.history.monitor.steps.gain,
-            hides_step=plan.nodes_clip,
-            folded=bits.downlink,
-        )
 
     def _limit_downloads(self, kind: str, grid: Grid) -> None:
         self._limited = limited_pulls(grid, is_waived=not self.arrivals.require_download_limits)
@@ -216,7 +188,7 @@ class Transport:
 
     def receive(self, replies: Iterable[Message]) -> ValidatedReplies:
         """Validate the training replies as they come, and add any stand-ins. Nodes listed with zero examples are set aside."""
-        self.receiver.names = self.history.ledger.names
+        self.receiver.names = self.nodes.labels
         validated = self.receiver.screen(self._collect(replies), self.arrivals)
         collected = self.close_stream()
         validated.came = {node: collected.arrived.get(node, read_at) for node, read_at in validated.came.items()}
@@ -228,15 +200,15 @@ class Transport:
         if self._stale_updates is not None:
             self._stale_updates.fill(validated, collected.busy)
         self._leave_out(validated)
-        validated.abstentions += [update for update in validated.accepted if self.history.nodes.abstains(update.node_id)]
-        validated.accepted = [update for update in validated.accepted if not self.history.nodes.abstains(update.node_id)]
+        validated.abstentions += [update for update in validated.accepted if self.nodes.abstains(update.node_id)]
+        validated.accepted = [update for update in validated.accepted if not self.nodes.abstains(update.node_id)]
         return validated
 
     def _leave_out(self, validated: ValidatedReplies) -> None:
         """Let the left-out nodes that had to be asked abstain, in place, whether their replies are valid, faulty or missing."""
-        if not self.history.nodes.exclusion:
+        if not self.nodes.exclusion:
             return
-        left_out = validated.left_out = {node for node in validated.asked if node in self.history.nodes.exclusion}
+        left_out = validated.left_out = {node for node in validated.asked if node in self.nodes.exclusion}
         validated.accepted = [update for update in validated.accepted if update.node_id not in left_out]
         validated.abstentions = [update for update in validated.abstentions if update.node_id not in left_out]
         validated.without_model = [update for update in validated.without_model if update.node_id not in left_out]
@@ -260,19 +232,23 @@ class Transport:
         if self._stale_updates is not None:
             self._stale_updates.suspend(why)
 
-    def report_traffic(self, server_round: int, validated: ValidatedReplies) -> RoundReport:
+    def report_traffic(self, server_round: int, validated: ValidatedReplies, byte_count: ByteCount) -> RoundReport:
         """Count a training round's bytes. Return its first report, with the bytes that were sent since the last one."""
-        self.history.byte_count.add_training(self._bytes_sent() + of_replies(validated, self.receiver.expected))
+        byte_count.add_training(self._bytes_sent() + of_replies(validated, self.receiver.expected))
         ahead, self._ahead = self._ahead, Traffic()
         return self.downlink_encoder.traffic.account(RoundReport(server_round, bytes_dense_ahead=ahead.dense), ahead.sent_to)
 
-    def receive_evaluations(self, replies: Iterable[Message]) -> list[Evaluation]:
-        """Return the evaluation replies that pass validation."""
+    def receive_evaluations(self, replies: Iterable[Message], byte_count: ByteCount) -> list[Evaluation]:
+        """Return the evaluation replies that pass validation, and count their bytes."""
         accepted = self.evaluation.screen(self._collect(replies), self.arrivals)
         self.close_stream()
-        self.history.byte_count.add_evaluation(self._bytes_sent() + of_records(reply.message.content for reply in accepted))
+        byte_count.add_evaluation(self._bytes_sent() + of_records(reply.message.content for reply in accepted))
         self._ahead = self.downlink_encoder.traffic
         return accepted
+
+    def evaluation_traffic(self) -> Mapping[str, Any]:
+        """Return the bytes of the latest evaluation's messages, as metrics."""
+        return self._ahead.evaluation_metrics()
 
     def _bytes_sent(self) -> Bytes:
         """Count the last messages, with their resends."""
