@@ -20,7 +20,6 @@ from flwr_robustcomp.strategies.flower.builtin import (
     SAMPLING,
     check_hostable,
     check_parameters,
-    flower_ancestors,
     has_rule,
     is_optimiser,
     is_plain,
@@ -33,13 +32,12 @@ from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.strategies.protected import Protected
 from flwr_robustcomp.strategies.registry import find_strategy
 from flwr_robustcomp.strategies.replies.metrics import median_metrics
-from flwr_robustcomp.strategies.server_step import Adagrad, Adam, Momentum, ServerStep, Yogi
 from flwr_robustcomp.wire.flower import LOG, OldApiStrategy
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
 
-__all__ = ["check_stock", "configured_strategy", "optimiser_of"]
+__all__ = ["check_stock", "configured_strategy"]
 
 _METRICS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn")
 _OLD_OPTIONS = ("initial_parameters", "evaluate_fn", "on_fit_config_fn", "on_evaluate_config_fn")
@@ -100,19 +98,6 @@ def check_stock(strategy: Any) -> None:
     """Raise `ConfigurationError` unless `configured_strategy` can wrap this strategy."""
     require(isinstance(strategy, Strategy | OldApiStrategy), "strategy", strategy, "an instance of Flower's Strategy")
     check_hostable(strategy, "configured_strategy")
-
-
-def optimiser_of(stock: Any) -> ServerStep | None:
-    """Return this package's equivalent of the optimiser in an unmodified FedAvgM, FedAdam, FedAdagrad or FedYogi; else None."""
-    if not is_plain(stock, MEANS):
-        return None
-    name = flower_ancestors(stock)[0]
-    if name == "FedAvgM":
-        return Momentum(stock.server_learning_rate, stock.server_momentum)
-    adaptive = {"FedAdam": Adam, "FedAdagrad": Adagrad, "FedYogi": Yogi}.get(name)
-    if adaptive is None:
-        return None
-    return adaptive(stock.eta, stock.beta_1, stock.beta_2, stock.tau)
 
 
 def _is_linear(settings: Settings, options: Mapping[str, Any]) -> bool:

@@ -32,6 +32,7 @@ from flwr_robustcomp.checkpoints.snapshot import Snapshot, model_in, write_snaps
 from flwr_robustcomp.checkpoints.spending import PrivacyLedger, open_ledger
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import detach_sampler, restored_sampler, sampler_state, sampling_from, secret_seed
+from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import check_nodes, is_overridden, layers_of, start_arguments
 from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.strategies.flower.private import PRIVATE, accountant_of
@@ -43,7 +44,6 @@ from flwr_robustcomp.strategies.observer import MetricNames
 from flwr_robustcomp.strategies.progress.tracker import Progress
 from flwr_robustcomp.strategies.protected import Protected, server_of
 from flwr_robustcomp.strategies.report import RolledBack, RunId
-from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 from flwr_robustcomp.wire.flower import LOG, start_options
 from flwr_robustcomp.wire.flower.grids import grids_in, has_superlink
 
@@ -172,7 +172,7 @@ class CheckpointedRun:
         with ExitStack() as stack:
             for layer in layers_of(self._strategy) if self._has_own_loop else ():
                 stack.enter_context(Hooks(layer, {name: functools.partial(call, layer, name) for name in _OF_A_ROUND}))
-                if isinstance(server_of(layer), PackedStrategy):  # which has hooks of its own on those inside
+                if isinstance(server_of(layer), CompressedStrategy):  # which has hooks of its own on those inside
                     break
             yield
 
@@ -214,7 +214,7 @@ class CheckpointedRun:
         evaluate_fn = named["evaluate_fn"] if callable(named.get("evaluate_fn")) else None
         timeout = named.get("timeout", 3600)
         for layer in layers_of(self._strategy):
-            if isinstance(server := server_of(layer), PackedStrategy):
+            if isinstance(server := server_of(layer), CompressedStrategy):
                 server.note_first_model(self._model)
                 reads_replies = layer is not server and is_overridden(layer, "aggregate_train", "aggregate_evaluate")
                 whole = self._has_own_loop or layer is not self._strategy or reads_replies
@@ -330,7 +330,7 @@ class CheckpointedRun:
     def _history(self) -> RunHistory | None:
         """The history of this package's strategy; None around one of Flower's."""
         servers = map(server_of, layers_of(self._strategy))
-        return next((server.history for server in servers if isinstance(server, PackedStrategy)), None)
+        return next((server.history for server in servers if isinstance(server, CompressedStrategy)), None)
 
     def _follow(self, rollback: Rollback, grid: Grid) -> None:
         """Leave out the nodes that `roll_back` has named, and pass on that the run went back."""
@@ -359,7 +359,7 @@ class CheckpointedRun:
     def _noise_needs_all(self) -> bool:
         """Whether a privacy wrapper stands outside this package's strategy, where a node that is left out is no zero update."""
         layers = layers_of(self._strategy)
-        outside = itertools.takewhile(lambda layer: not isinstance(server_of(layer), PackedStrategy), layers)
+        outside = itertools.takewhile(lambda layer: not isinstance(server_of(layer), CompressedStrategy), layers)
         return any(isinstance(layer, PRIVATE) for layer in outside)
 
     def _way_back(self, grid: Grid, good_round: int, nodes: Collection[int], alarm: bool) -> str | None:

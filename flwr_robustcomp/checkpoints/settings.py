@@ -12,10 +12,10 @@ from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.migrations.checkpoint import comparable_settings
 from flwr_robustcomp.migrations.defaults import Release
+from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import is_user_code, layers_of
 from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.registry import OURS
-from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 
 __all__ = ["changes_since", "differences", "settings_of"]
 
@@ -32,7 +32,7 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
         classes = [cls for cls in type(layer).__mro__ if "__init__" in vars(cls) and not is_user_code(cls)]
         names = {name for cls in classes for name in signature_of(vars(cls)["__init__"]).parameters}
         held = dict(vars(layer))
-        if isinstance(layer, PackedStrategy):
+        if isinstance(layer, CompressedStrategy):
             held |= {"arrivals": layer.arrivals, "policy": layer.history.policy, "radius": held.get("_projection_radius")}
         options = {name: _as_json(value) for name, value in held.items() if name in names.difference(_NOT_COMPARED)}
         registered = [name for cls in classes for name in OURS if OURS[name] is cls]
@@ -43,7 +43,7 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
             options["filters"] = "+".join(stage.name for stage in (*filters, *held.get("defence_stages", ())))
             settings["filters"] = {stage.name: _as_json(stage) for stage in filters}
             settings["stages"] = {stage.name: _parameters_of(stage) for stage in held.get("defence_stages", ())}
-        if isinstance(layer, PackedStrategy):
+        if isinstance(layer, CompressedStrategy):
             settings |= _as_json(layer.packing) | {"downlink": _as_json(layer.downlink_encoder.downlink)}
         settings["strategy"] |= options
     return settings

@@ -7,25 +7,30 @@ import functools
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, ClassVar, Required, Self, TypedDict, Unpack
+from typing import Any, ClassVar, Required, Self, TypedDict, Unpack, cast
 
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAvg, Result
 from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.signatures import signature_of
-from flwr_robustcomp.compressors import Choice, Compressor
+from flwr_robustcomp._internal.version import __version__
+from flwr_robustcomp.compressors import Arraywise, Choice, Compressor
 from flwr_robustcomp.compressors.packing import Granularity, Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.flower.builtin import check_nodes
+from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
+from flwr_robustcomp.strategies.flower.builtin import check_nodes, is_overridden, is_user_code, start_arguments
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.private import check_wrapped
+from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.nodes.ledger import Count
 from flwr_robustcomp.strategies.nodes.renumbering import renumbered
@@ -37,15 +42,18 @@ from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
-from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, of_transport
 from flwr_robustcomp.strategies.server.server import Aggregate, Server, StagedDefence
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.server_step import check_vectors
 from flwr_robustcomp.strategies.state import Entry, Tensors
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.downlink import Downlink
+from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["CompressedStrategy", "FedAvgOptions", "RoundOptions", "SharedOptions"]
+__all__ = ["CompressedStrategy", "EvaluateFn", "FedAvgOptions", "RoundOptions", "SharedOptions", "supervise_start"]
+
+EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
+"""Flower's ``evaluate_fn``: (round, model) to metrics."""
 
 MetricsFunction = Callable[[list[RecordDict], str], MetricRecord]
 """Aggregates the replies' metrics. The second argument names the metric that holds the example count."""
@@ -126,7 +134,37 @@ def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) ->
     return configure_and_track
 
 
-class CompressedStrategy(PackedStrategy, FedAvg):
+def supervise_start(cls: Any, server_of: Callable[[Any], CompressedStrategy]) -> None:
+    """Let the ``start`` of a user's subclass run under the deadlines and observers, even if it never calls ``super()``."""
+    start = cls.start
+    if not is_user_code(start):
+        return
+
+    @functools.wraps(start)
+    def supervised(self: Any, /, *args: Any, **options: Any) -> Result:
+        return server_of(self)._run_loop(functools.partial(start, self), args, options, whole=True, is_flowers=False)
+
+    cls.start = supervised
+
+
+def _fill_in_first_model(result: Result, initial: ArrayRecord | None) -> None:
+    """Warn that no round gave a model, and return the initial one. Until 1.42, Flower leaves the result empty."""
+    if initial and (not result.arrays or result.arrays is initial):
+        LOG.warning("No round moved the model: the run returns the initial one")
+        result.arrays = initial
+
+
+def _of_transport(name: str) -> Any:
+    """Return a property that reads and writes the attribute ``name`` of a strategy's `Transport`."""
+
+    def write(strategy: Any, value: object) -> None:
+        if "_server" in vars(strategy):  # the constructor overwrites what a subclass has set before it
+            setattr(strategy._server.transport, name, value)
+
+    return property(lambda strategy: getattr(strategy._server.transport, name), write)
+
+
+class CompressedStrategy(FedAvg):
     """Base class of strategies that aggregate compressed updates. Sampling, evaluation and callbacks work as in `FedAvg`.
 
     To write a strategy, implement `aggregate`, which maps a `Round` to an `Outcome`. This class validates the replies, checks
@@ -189,13 +227,20 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     carried: Mapping[str, Tensor] = {}
     seed: int | None = None
     trim: int | float = 0
-    policy: Policy = of_transport("policy")
+    policy: Policy = _of_transport("policy")
+    packing: Packing = _of_transport("packing")
+    arrivals: Arrivals = _of_transport("arrivals")
+    receiver: UpdateReceiver = _of_transport("receiver")
+    downlink_encoder: DownlinkEncoder = _of_transport("downlink_encoder")
+    _train_config: Mapping[str, float] = {}  # joins the config of every training round
+    _is_uncompressed: bool | None = None  # whether the whole first model travels exactly; unknown under a wrapper's start
     _compares_updates: ClassVar[bool] = True  # which then need one shape, and enough nodes from the first round on
     _sampled = False  # whether a subclass's configure_train has called this class's
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Wrap overridden ``configure_*`` methods, so that a subclass can build or edit messages as with `FedAvg`."""
+        """Wrap an overridden ``start`` or ``configure_*``, so that a subclass can loop and edit messages as with `FedAvg`."""
         super().__init_subclass__(**options)
+        supervise_start(cls, lambda strategy: strategy)
         for name in ("configure_train", "configure_evaluate"):
             method = getattr(cls, name)
             if not str(method.__module__).startswith("flwr_robustcomp."):
@@ -231,7 +276,9 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         arrivals = arrivals or Arrivals()
         history = RunHistory(on_round, policy, arrivals)
         transport = Transport(receiver, history.nodes, history.policy, downlink, arrivals)
-        self._serve(Server(transport, history))
+        self._server = Server(transport, history)
+        self.ledger = history.ledger
+        self.reports = history.reports
         transport.evaluation.weight_required = self.evaluate_metrics_aggr_fn is not median_metrics  # medians use no weights
         require(radius is None or radius > 0, "radius", radius, "positive or None")
         self._projection_radius = radius
@@ -240,6 +287,21 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     def radius(self) -> float | None:
         """The option ``radius``. No round reads this attribute, so a subclass may use the name for a value of its own."""
         return self._projection_radius
+
+    @property
+    def history(self) -> RunHistory:
+        """The run's reports, and the parts that follow them."""
+        return self._server.history
+
+    @history.setter
+    def history(self, value: RunHistory) -> None:
+        if "_server" in vars(self):
+            self._server.history = value
+
+    def _host(self, adapter: StrategyAdapter) -> None:
+        """Let the app's own strategy sample, combine the updates and aggregate the evaluations from now on."""
+        self._server.take_adapter(adapter)
+        vars(self).update(adapter.sampling())
 
     @abstractmethod
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
@@ -251,9 +313,106 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def summary(self) -> None:
         """Log the plugin's version. Also log the sampling options and record keys, unless an app's own strategy has them."""
-        self._log_version()
+        LOG.info("\t├──> flwr_robustcomp %s", __version__)
         if self._server.adapter is None:
             super().summary()
+
+    @property
+    def _compression(self) -> str:
+        """The compressor, as `summary` names it."""
+        if self._is_uncompressed:
+            return "none, because the updates of so small a model travel exactly (docs/guide/bits.md#what-saves-nothing)"
+        if self._is_uncompressed is None and isinstance(self.packing.compressor, Arraywise):
+            return f"{self.packing}, unless the model is so small that its updates travel exactly"
+        return str(self.packing)
+
+    # -- a whole run -------------------------------------------------------------------------------------------------------
+
+    def start(  # type: ignore[override]  # an app's override need not know the options of later Flowers
+        self,
+        grid: Grid,
+        initial_arrays: ArrayRecord,
+        num_rounds: int = 3,
+        timeout: float = 3600,
+        train_config: ConfigRecord | None = None,
+        evaluate_config: ConfigRecord | None = None,
+        evaluate_fn: EvaluateFn | None = None,
+        **later_options: Any,
+    ) -> Result:
+        """Run like Flower's `start`, and forward extra options. An exception that ends the run has its ``result`` so far."""
+        args = (grid, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate_fn)
+        return self._run_loop(super().start, args, later_options, whole=False, is_flowers=True)
+
+    def _run_loop(
+        self,
+        start: Callable[..., Result],
+        args: Sequence[Any],
+        options: Mapping[str, Any],
+        *,
+        whole: bool | None,
+        is_flowers: bool,
+    ) -> Result:
+        """Call a ``start`` of any signature, so that the deadlines, download limits and observers apply to it.
+
+        ``whole`` is as for `begin`. ``is_flowers`` says that the loop is Flower's, which can be left early.
+        """
+        named = start_arguments(start, args, options)
+        for name, value in named.items():
+            if name == "evaluate_fn" and (value is None or callable(value)):
+                named[name] = self.observed(value)
+            elif name == "initial_arrays" and isinstance(value, ArrayRecord):
+                self.note_first_model(value)
+            elif name == "grid" or isinstance(value, Grid):
+                timeout = named.get("timeout", 3600)
+                named[name] = self.begin(value, timeout if isinstance(timeout, int | float) else None, whole=whole)
+
+        first = len(self.reports)
+        with self.history.running(named.get("num_rounds"), in_flowers_loop=is_flowers) as run:
+            run.result = start(*tuple(named.values())[: len(args)], **{name: named[name] for name in options})
+        if isinstance(run.result, Result) and all(report.skipped for report in self.reports[first:]):
+            _fill_in_first_model(run.result, named.get("initial_arrays"))
+        return self.history.conclude(cast("Result", run.result))
+
+    def begin(self, grid: Grid, timeout: float | None = 3600, *, whole: bool | None = None) -> Grid:
+        """Prepare a run, as `start` does, and return a Grid that enforces reply deadlines and download limits.
+
+        Call this if a wrapper or your own loop runs the rounds: ``wrapper.start(strategy.begin(grid), ...)``. To wrap the Grid,
+        wrap the result: ``strategy.start(MyGrid(strategy.begin(grid)), ...)``. ``timeout`` is in seconds per round.
+
+        With ``whole``, replies come as a list, as in Flower; otherwise as a stream that only the strategy may read. The default
+        is a list, unless ``arrivals.memory_limit`` is set. A subclass that overrides ``aggregate_train`` always gets a list.
+        """
+
+        def reader(kind: str) -> str | None:
+            return type(self).__name__ if is_overridden(self, f"aggregate_{kind}") else None
+
+        whole = True if is_overridden(self, "start", "aggregate_train") else whole
+        return self._server.transport.begin(grid, timeout, whole=whole, reader=reader)
+
+    def observed(self, evaluate_fn: EvaluateFn | None) -> EvaluateFn | None:
+        """Wrap the server-side ``evaluate_fn`` so that its metrics also reach the alarm, the policy and the `Observer`."""
+        self.history.progress.has_evaluate_fn = evaluate_fn is not None
+        if evaluate_fn is None or getattr(evaluate_fn, "observed_by", None) is self:
+            return evaluate_fn
+
+        def evaluate(server_round: int, *args: Any, **options: Any) -> MetricRecord | None:  # a user's start may pass more
+            metrics = evaluate_fn(server_round, *args, **options)
+            model = next((value for value in (*args, *options.values()) if isinstance(value, ArrayRecord)), None)
+            if isinstance(metrics, Mapping):
+                self.history.evaluated(server_round, metrics, model=model)
+            self.history.progress.end_round(server_round, model)
+            return metrics
+
+        vars(evaluate)["observed_by"] = self
+        return evaluate
+
+    def note_first_model(self, arrays: ArrayRecord) -> None:
+        """Let `summary` know the model that a run starts from."""
+        self._is_uncompressed = None
+        with contextlib.suppress(ConfigurationError):  # the first round refuses such a model
+            self._is_uncompressed = self.packing.sends_all_exactly(wire.shared_tensors(arrays))
+
+    # -- a round -----------------------------------------------------------------------------------------------------------
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Validate the replies, check the quorum, call `aggregate`, apply its step to the model, and publish the report.
@@ -287,10 +446,6 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             guard.bound.log("aggregate_train")
         metrics.update(round_metrics)
         return metrics
-
-    def draw_from(self, seed: int) -> None:
-        """Set the random seed. Does nothing if the strategy uses no randomness."""
-        self.seed = None if self.seed is None else seed
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
         """Sample from the nodes that are not in quarantine, as `FedAvg` does; record the model and the sampled nodes.
@@ -399,6 +554,13 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         configure = super().configure_evaluate if self._server.adapter is None else self._server.adapter.evaluate_messages
         return self._server.configure_evaluate(arrays, grid, lambda: configure(server_round, arrays, config, grid))
 
+    def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
+        """Aggregate the metrics of the valid evaluation replies, and add the numbers of accepted and rejected replies."""
+        metrics = self._server.aggregate_evaluate(server_round, replies, self._summed_up)
+        if not self.history.progress.has_evaluate_fn:
+            self.history.progress.end_round(server_round)
+        return metrics
+
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         if self.evaluate_metrics_aggr_fn is median_metrics:
             return medians([reply.metrics for reply in accepted], self.weighted_by_key)
@@ -406,6 +568,38 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return self._server.guard.metrics(
             "evaluate_metrics_aggr_fn", self.evaluate_metrics_aggr_fn, contents, self.weighted_by_key
         )
+
+    # -- optional hooks, with their defaults ---------------------------------------------------------------------------------
+
+    def check_nodes(self, nodes: int) -> None:
+        """Raise `ConfigurationError` if ``nodes`` nodes are too few for a round to succeed, even if all reply.
+
+        Called before the first round. Override it in a strategy that needs more than one reply.
+        """
+        check_nodes(self, nodes)
+
+    def draw_from(self, seed: int) -> None:
+        """Set the random seed. Does nothing if the strategy uses no randomness."""
+        self.seed = None if self.seed is None else seed
+
+    def trimmed_by_norm(self, nodes: int) -> tuple[int, float] | None:
+        """Return how many of ``nodes`` replies the strategy drops by norm, and the norm's order; None if it never does.
+
+        Simulated attackers use these values to craft updates that are just short enough not to be dropped.
+        """
+        return None
+
+    def estimate_of(self, node_id: int) -> Tensor | None:
+        """Return the server's running estimate of a node's update, as in EF21, shape (d,); None if it keeps none."""
+        return None
+
+    def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
+        """Return a log level and a message that explains why no theorem covers the run; None if there is nothing to report.
+
+        ``layout`` describes the model, and ``nodes`` is the number sampled in the first round. A "restricted" ``adversary``
+        compresses honestly, which a deployed server cannot assume.
+        """
+        return None
 
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 

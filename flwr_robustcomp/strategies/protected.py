@@ -11,7 +11,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.strategies.base import CompressedStrategy
+from flwr_robustcomp.strategies.base import CompressedStrategy, supervise_start
 from flwr_robustcomp.strategies.flower.builtin import (
     carried_by,
     check_hostable,
@@ -24,7 +24,6 @@ from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.strategies.flower.private import check_wrapped, is_private
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
-from flwr_robustcomp.strategies.server.packed_strategy import run_loop, supervise_start
 from flwr_robustcomp.wire.flower import OldApiStrategy
 
 __all__ = ["Facade", "Protected", "server_of"]
@@ -130,11 +129,11 @@ class Protected(Facade, FedAvg):
             return looping.start(*args, **options)
         if not is_overridden(looping, "start"):
             whole = is_overridden(self, "aggregate_train", "aggregate_evaluate")
-            return run_loop(
-                self.defence, functools.partial(type(looping).start, self), args, options, whole=whole, is_flowers=True
+            return self.defence._run_loop(
+                functools.partial(type(looping).start, self), args, options, whole=whole, is_flowers=True
             )
         with Hooks(looping, {name: getattr(self, name) for name in _OF_A_ROUND}):
-            return run_loop(self.defence, looping.start, args, options, whole=True, is_flowers=False)
+            return self.defence._run_loop(looping.start, args, options, whole=True, is_flowers=False)
 
     def summary(self) -> None:
         """Log the settings of the app's strategy and of the defence."""

@@ -16,7 +16,6 @@ from flwr_robustcomp.errors import require
 
 __all__ = [
     "LARGEST_STEP",
-    "Adagrad",
     "Adam",
     "DampedNewton",
     "Momentum",
@@ -24,7 +23,6 @@ __all__ = [
     "Plain",
     "ServerStep",
     "StepState",
-    "Yogi",
     "check_step_size",
     "check_vectors",
 ]
@@ -231,27 +229,6 @@ class Adam(ServerStep):
         """Validate the checkpoint state, and also require a non-negative second moment."""
         super().check_state(state, d, dtype)
         require(not state or bool((state["second"] >= 0).all()), "the step's 'second'", "a negative entry", "at least 0")
-
-
-@dataclass(frozen=True)
-class Adagrad(Adam):
-    """Flower's FedAdagrad (Reddi et al. 2021, Algorithm 2): the second moment sums squared updates; no bias correction."""
-
-    def apply(self, update: Tensor, state: StepState, round_: int) -> tuple[Tensor, StepState]:
-        """Update both moments; return the step, without bias correction, and the new state."""
-        first = self.beta_1 * state.get("first", 0.0) + (1 - self.beta_1) * update
-        second = self._second_moment(state.get("second", 0.0), update.square())
-        return self.step_size * first / (second.sqrt() + self.tau), {"first": first, "second": second}
-
-    def _second_moment(self, previous: Tensor | float, square: Tensor) -> Tensor:
-        return square + previous
-
-
-class Yogi(Adagrad):
-    """Flower's FedYogi: each round, the second moment moves towards the squared update x^2 by (1 - beta_2) x^2."""
-
-    def _second_moment(self, previous: Tensor | float, square: Tensor) -> Tensor:
-        return (1 - self.beta_2) * square * (square - previous).sign() + previous
 
 
 @dataclass(frozen=True)

@@ -185,5 +185,5 @@ def from_records(cls: type[S], records: RecordDict) -> S:
         elif (value := place.read(records, kind)) is not None:
             values[name] = value
         elif default is dataclasses.MISSING:
-            raise ConfigurationError(f"{place.record!r} must hold the {name.replace('_', ' ')}, got none")
+            raise ConfigurationError(f"{place.record!r} must hold {getattr(place, 'key', name)!r}, got none")
     return cls(**values)

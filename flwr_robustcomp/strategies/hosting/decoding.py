@@ -180,9 +180,8 @@ class KeptUpdates(AcceptedUpdates):
 
     @property
     def is_mean_of_replies(self) -> bool:
-        """Whether the step is all that the decoded replies add to one model: none is a placeholder, or was rejected later."""
-        is_complete = self._kept <= {update.node_id for update in self.validated.accepted}
-        return is_complete and not (self.expected.personal or self.post_processor.round_.private)
+        """Whether the step is all that the decoded replies add to one model, and none of them is a placeholder."""
+        return not (self.expected.personal or self.post_processor.round_.private)
 
     def mean_of_replies(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the compressed arrays of that mean, as `stepped` does. With ``differences``, they are those of the step."""

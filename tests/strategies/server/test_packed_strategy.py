@@ -8,7 +8,7 @@ from flwr.serverapp.strategy import Bulyan, FedAvg
 from flwr_robustcomp import Decompressed, L1Sign, NormThreshold, RobustCompressed, Sign, SignMajorityVote
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
+from flwr_robustcomp.strategies.base import CompressedStrategy
 from tests.support.rounds import MODEL, SAMPLING
 
 LAYOUT = Layout.of(MODEL)
@@ -25,7 +25,7 @@ LAYOUT = Layout.of(MODEL)
     ids=lambda value: type(value).__name__,
 )
 def test_an_adversary_may_ask_how_many_are_trimmed_by_which_norm(
-    strategy: PackedStrategy, answer: tuple[int, float] | None
+    strategy: CompressedStrategy, answer: tuple[int, float] | None
 ) -> None:
     assert strategy.trimmed_by_norm(20) == answer
 
@@ -35,7 +35,7 @@ def test_only_an_algorithm_of_the_paper_has_a_theorem_that_may_not_cover_it() ->
     lines = [ours.outside_theory(LAYOUT, 20, adversary) for adversary in ("restricted", "arbitrary")]
     assert all(line is not None and "Theorem 1 does not cover 2 Byzantine of 20" in line[1] for line in lines)
     assert lines[0] != lines[1]
-    others: list[PackedStrategy] = [SignMajorityVote(**SAMPLING), Decompressed(FedAvg(**SAMPLING), compressor=L1Sign())]
+    others: list[CompressedStrategy] = [SignMajorityVote(**SAMPLING), Decompressed(FedAvg(**SAMPLING), compressor=L1Sign())]
     assert [strategy.outside_theory(LAYOUT, 20) for strategy in others] == [None, None]
 
 

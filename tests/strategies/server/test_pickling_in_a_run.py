@@ -10,7 +10,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_robustcomp import Drive, RobustCompressed, configured_mod, configured_strategy
+from flwr_robustcomp import Arraywise, RobustCompressed, configured_mod, configured_strategy
 from flwr_robustcomp.simulations import InProcessGrid
 from tests.releases.objects import parts
 
@@ -77,7 +77,7 @@ def test_a_copy_made_while_nodes_train_aggregates_their_replies():
 
 
 def test_the_memory_of_nodes_is_pickled():
-    strategy = RobustCompressed(compressor=Drive(), filters="fools-gold", memory=0.5)
+    strategy = RobustCompressed(compressor=Arraywise(), filters="fools-gold", memory=0.5)
     _run(strategy, rounds=1)
     histories = pickle.loads(pickle.dumps(strategy)).state()["robustcomp.memory"]
     assert len(histories) == 5 and histories == strategy.state()["robustcomp.memory"]

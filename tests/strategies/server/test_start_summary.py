@@ -68,5 +68,7 @@ def test_under_a_wrapper_the_model_is_unknown_so_the_summary_names_the_exception
     assert ("exactly" in line) == isinstance(compressor, Arraywise)
 
 
-def test_another_compressor_is_named_for_a_small_model(summary):
-    assert "Drive" in summary(SMALL, NormThreshold(compressor=Drive(), trim=1, **SAMPLING))
+def test_another_compressor_is_named_for_a_small_model(caplog):
+    with caplog.at_level(logging.INFO, "flwr"):
+        Federation(lambda arrays, node, round_: arrays, compressor="drive").run(SMALL, 1)
+    assert "Drive" in next(line for line in caplog.messages if "Compressor:" in line)

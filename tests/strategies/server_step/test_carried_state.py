@@ -130,6 +130,6 @@ def test_a_skipped_round_has_no_step_and_no_alarm() -> None:
 def test_a_garbled_standard_in_a_checkpoint_is_refused(steps: Any) -> None:
     strategy = NormThreshold(compressor=L1Sign(), **SAMPLING)
     state = strategy.state()
-    state["robustcomp.ledger"] = ConfigRecord({"standings": "{}", "steps": steps})
+    state["robustcomp.ledger"] = ConfigRecord({"standings": "{}", "judged": True, "steps": steps})
     with pytest.raises(ConfigurationError, match="steps"):
         strategy.restore(state)
