@@ -15,7 +15,7 @@ TABLES = {
     "exact": ("downlink.exact = true", {"robustcomp/arraywise/1"}),
     "initial arrays": ("downlink.initial_arrays = true", {"robustcomp/reference/1"}),
     "four bits": ("bits = 4", {"robustcomp/arraywise/1"}),
-    "dense": ('compressor = "eden"', {"robustcomp/non-zeros+eden/2"}),
+    "dense": ('compressor = "qsgd"', {"robustcomp/qsgd/3"}),
     "replica": (REPLICA, {"robustcomp/arraywise/1", "downlink 3"}),
 }
 """Each run config, with what must cross the pipe, so that no run passes by falling back to another form."""

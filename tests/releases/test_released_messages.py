@@ -20,6 +20,11 @@ def payloads(release):
         yield stored.compressor(case["compressor"]), stored.from_text(case["sent"])["arrays"]["x"], case["decoded"]
 
 
+def federations(release):
+    """Return those whose replies a server still reads. A node of ``drive`` must be upgraded, since it masked its zeros."""
+    return [(name, federation) for name, federation in release.federations.items() if name != "drive"]
+
+
 def replay(federation, nodes):
     """Return a mod under which these nodes answer as the release's clients did."""
 
@@ -41,7 +46,7 @@ def test_every_codec_decodes_under_the_same_configuration(release):
 
 @pytest.mark.slow
 def test_a_new_server_makes_the_same_model_of_old_clients(release):
-    for name, federation in release.federations.items():
+    for name, federation in federations(release):
         if "downlink" in federation["table"]:  # their nodes trained from a model that no downlink sends any more
             continue
         model, reports = stored.federate(federation["table"], replay(federation, range(stored.NODES)))
@@ -51,7 +56,7 @@ def test_a_new_server_makes_the_same_model_of_old_clients(release):
 
 @pytest.mark.slow
 def test_old_and_new_clients_train_in_one_round(release):
-    for name, federation in release.federations.items():
+    for name, federation in federations(release):
         if "downlink" not in federation["table"]:  # stored replies name the replica of the stored run
             _, reports = stored.federate(federation["table"], replay(federation, (0, 1)))
             assert not any(report.rejected or report.skipped for report in reports), name

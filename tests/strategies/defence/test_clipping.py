@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp import Arraywise, Drive, Identity, RobustCompressed, kernels, wire
+from flwr_robustcomp import Arraywise, Identity, RobustCompressed, kernels, wire
 from flwr_robustcomp.compressors.arraywise.windows import Windows
 from flwr_robustcomp.compressors.by_array import DOUBLINGS, FLOOR, Clipping, PackedArrays
 from flwr_robustcomp.compressors.ops.clipping import ClippedSum
@@ -18,14 +18,14 @@ from tests.support.effort import effort
 from tests.support.rounds import SAMPLING, answer, ask, moved
 from tests.support.uneven_arrays import LAYOUT, MODEL, PLACES, SHAPES, honest
 
-FORMS = ("arraywise", "exact", "drive", "identity", "per array")
+FORMS = ("arraywise", "exact", "identity", "per array")
 
 
 def play(rows, form="arraywise", attackers=0, rounds=1, **options):
     """Return the strategy, its step, and the decoded updates. The first nodes use the form, if their server reads another."""
     ours, granularity = Identity() if form == "identity" else Arraywise(), "array" if form == "per array" else "model"
     strategy = RobustCompressed(compressor=ours, granularity=granularity, **options, **SAMPLING)
-    theirs = {"exact": Arraywise().with_exact(range(len(SHAPES))), "drive": Drive()}.get(form, ours)
+    theirs = {"exact": Arraywise().with_exact(range(len(SHAPES)))}.get(form, ours)
     replies = [
         answer(message, torch.tensor(x).float(), theirs if i < attackers else ours, model=MODEL, granularity=granularity)
         for i, (message, x) in enumerate(zip(ask(strategy, len(rows), MODEL), rows, strict=True))

@@ -11,6 +11,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
 from flwr_robustcomp import (
+    Arraywise,
     Drive,
     Eden,
     Identity,
@@ -77,23 +78,22 @@ def play(strategy, counts, odd=0, zeros=(0, 0)):
     return counts["coordinates"] / D, arrays["w"].numpy()
 
 
-@pytest.mark.parametrize("rule", ["mean", "trimmed-mean", "median"])
 @pytest.mark.parametrize("zeros", ODD)
-def test_filters_on_inner_products_decode_no_reply_whatever_its_zeros(decoded, rule, zeros):
-    models, _ = play(RobustCompressed(compressor=Drive(), filters=RECIPE, rule=rule), decoded, NODES, ODD[zeros])
-    assert models <= (NODES * 8 / 130 if zeros == "most rows" else 0)  # the entries of sparse chunks, once
+def test_filters_on_inner_products_decode_no_reply_of_one_bit_whatever_its_zeros(decoded, zeros):
+    models, _ = play(RobustCompressed(compressor=Arraywise(1), filters="multi-krum"), decoded, NODES, ODD[zeros])
+    assert models == 0
 
 
 CASES = [
     *(
         {"compressor": q, "granularity": "array", "filters": RECIPE, "rule": rule}
         for q in [*(entry.configurations[0] for entry in CATALOGUE.values()), TopK(ratio=0.1, values=L1Sign())]
-        for rule in (["mean"] if q.sparse else ["mean", "median"])
+        for rule in (["mean"] if q.sparse or isinstance(q, Drive) else ["mean", "median"])  # see the test below
     ),
     *({"compressor": Drive(), "filters": name} for name, cls in FILTERS.items() if set(cls(1).looks_at) <= {"signs"}),
     {"compressor": Drive(), "filters": "fools-gold", "memory": 0.9},
     {"compressor": Drive(), "root": lambda _, arrays: ArrayRecord({"w": torch.ones(SHAPE)})},
-    {"compressor": Drive(), "sketch": 2048, "seed": 0},
+    {"compressor": Arraywise(1), "sketch": 2048, "seed": 0},
     {"compressor": L1Sign(), "sketch": 2048, "seed": 0},
 ]
 
@@ -107,6 +107,12 @@ def test_an_odd_reply_costs_its_own_decoding_and_no_more(decoded, options):
     assert clean <= 4 * NODES
     for odd, zeros in [(1, "one zero"), (3, "most rows")]:
         assert play(RobustCompressed(**options), decoded, odd, ODD[zeros])[0] <= clean + 4 * odd
+
+
+@pytest.mark.parametrize("options", [{"filters": RECIPE, "rule": "median"}, {"sketch": 2048, "seed": 0}], ids=str)
+def test_replies_of_drive_with_other_zeros_share_no_basis_and_are_decoded_once_more(decoded, options):
+    clean, _ = play(RobustCompressed(compressor=Drive(), **options), decoded)
+    assert play(RobustCompressed(compressor=Drive(), **options), decoded, 1)[0] <= clean + NODES + 4
 
 
 @pytest.mark.slow
