@@ -26,7 +26,10 @@ from tests.support.quickstart import QUICKSTART
 COMMANDS_RUN = {"docs/guide/simulate.md", "docs/reference/operations.md", "docs/reference/extending.md"}
 """Pages whose `robustcomp` commands are run, in a folder that holds the files that their blocks name."""
 
-SHORTER = {("docs/guide/simulate.md", command): ["--set", "rounds=2"] for command in ("run", "compare")}
+SHORTER = {
+    ("docs/guide/simulate.md", "run"): ["--set", "rounds=2"],
+    ("docs/guide/simulate.md", "compare"): ["--set", "rounds=2", "--set", "seeds=[0]"],
+}
 """Further arguments of a page's commands, except in an exhaustive run. Figures are not compared."""
 
 

@@ -9,11 +9,16 @@ from typing import Any
 import pytest
 
 from tests.docs.commands import agrees
+from tests.support.effort import EXHAUSTIVE
 
 nbclient = pytest.importorskip("nbclient")  # of the extra dev, which older versions of Flower do without
 nbformat = pytest.importorskip("nbformat")
 
 ROOT = Path(__file__).parents[2]
+
+TWO_EPOCHS = "2 * rows.split(16)"
+ONE_EPOCH = "rows.split(16)"
+"""The notebook's nodes train for one epoch, except in an exhaustive run."""
 
 
 def _printed(notebook: Any) -> list[str]:
@@ -27,7 +32,9 @@ def _printed(notebook: Any) -> list[str]:
 def test_the_plugin_of_the_tour_withstands_the_attack_with_fewer_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     committed = nbformat.read(ROOT / "examples/tour.ipynb", as_version=4)
-    fresh = nbformat.from_dict(committed)
+    text = (ROOT / "examples/tour.ipynb").read_text("utf-8")
+    assert TWO_EPOCHS in text
+    fresh = nbformat.reads(text if EXHAUSTIVE else text.replace(TWO_EPOCHS, ONE_EPOCH), as_version=4)
     folder = {"metadata": {"path": str(ROOT / "examples")}}
     nbclient.NotebookClient(fresh, timeout=600, kernel_name="python3", resources=folder).execute()
     *_, shown_results, _ = _printed(committed)

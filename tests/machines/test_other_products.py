@@ -16,8 +16,6 @@ from flwr_robustcomp.compressors.ops.signs import accumulate_signs
 from tests.compressors.samples import ALL, SOME, gaussian, rng
 from tests.machines.doubles import with_other_products
 
-every = pytest.mark.parametrize("compressor", ALL, ids=repr)
-
 
 def test_the_double_has_two_triangles_that_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     with_other_products(monkeypatch)

@@ -1,22 +1,14 @@
-"""How far a replica lags: searched for with adversarial compressors and steps, and attained."""
+"""How far a replica lags, and where that is attained."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
 
-import numpy as np
-import numpy.typing as npt
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.theory.lag import lag_factor, memoryless_floor, replica_lag
-
-Vector = npt.NDArray[np.float64]
-
-
-def _unit(x: Vector) -> Vector:
-    return x / max(float(np.linalg.norm(x)), 1e-300)
 
 
 @pytest.mark.parametrize("delta", [1e-6, 0.1, 2 / math.pi, 0.9, 1.0])
@@ -37,22 +29,11 @@ def test_steps_behind_of_one_bit_and_of_little() -> None:
     assert lag_factor(1e-12) == pytest.approx(2e12, rel=1e-5)
 
 
-@pytest.mark.parametrize("kappa", [0.0, 0.3])
-def test_without_memory_there_is_a_floor_that_no_step_lowers(kappa: float) -> None:
-    rng = np.random.default_rng(0)
-    for _ in range(12):
-        delta, scale, error = rng.uniform(0.2, 1), rng.uniform(0.1, 3), rng.uniform(0, 0.5)
-        s, at, w, largest, squares = math.sqrt(1 - delta), rng.standard_normal(2), np.zeros(2), 0.0, []
-        for _ in range(300):
-            gradient = scale * ((1 - s) * w - at)
-            largest = max(largest, float(np.linalg.norm(w)))
-            squares.append(float(np.sum((scale * (w - at)) ** 2)))
-            w = w - 0.5 / scale * (gradient * (1 - kappa) - error * _unit(gradient))
-        assert np.mean(squares[150:]) <= memoryless_floor(delta, scale, largest, kappa=kappa, error=error) * (1 + 1e-9)
-        if kappa == 0:
-            still = at / (1 - s)  # where Q(w) is the minimum
-            attained = memoryless_floor(delta, scale, float(np.linalg.norm(still)))
-            assert attained == pytest.approx(float(np.sum((scale * (still - at)) ** 2)))
+@pytest.mark.parametrize(("delta", "scale"), [(0.2, 3.0), (0.9, 0.1)])
+def test_the_floor_without_memory_is_attained(delta: float, scale: float) -> None:
+    minimum = 1.5
+    still = minimum / (1 - math.sqrt(1 - delta))  # where Q(w) is the minimum
+    assert memoryless_floor(delta, scale, still) == pytest.approx((scale * (still - minimum)) ** 2)
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from flwr_robustcomp.clients import PAGE, ClientMomentum, wants_full_batch
 from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.strategies import ByzEF21, FedNL, NodeMomentum
 from tests.support.apps import Model
+from tests.support.effort import effort
 from tests.trajectories.played import distances, played
 from tests.trajectories.problem import EACH, NODES, gradient, hessian, minimum, rows
 
@@ -28,6 +29,9 @@ START = {"w": torch.zeros(D, dtype=torch.float64)}
 PLAIN: dict[str, Any] = {"filters": "", "trim": 0, "length_screen": None, "fraction_evaluate": 0.0}
 """The mean of all nodes."""
 
+ROUNDS = effort(24, 60)
+"""How many of the recorded rounds are played, at most. Byz-DASHA-PAGE takes a full batch in two of the first 24."""
+
 NEAR = 1e-12
 """How far our distances may be from theirs. They begin at 1.16, and were within 1e-15 where the files were made."""
 
@@ -35,7 +39,7 @@ NEAR = 1e-12
 def recorded(name: str) -> tuple[dict[str, Any], Tensor]:
     """Return the settings of a run of the authors' code, with all else that its file says, and the distances."""
     facts = json.loads(Path(__file__).with_name(f"{name}.json").read_text())
-    return {**facts, **facts["settings"]}, torch.tensor(facts["distances"], dtype=torch.float64)
+    return {**facts, **facts["settings"]}, torch.tensor(facts["distances"][: ROUNDS + 1], dtype=torch.float64)
 
 
 def away(ours: list[Tensor], theirs: Tensor, mu: float) -> float:
@@ -93,7 +97,7 @@ def test_byz_dasha_page() -> None:
     run, theirs = recorded("byz-dasha-page")
     compressor, full = RandomK(k=run["k"], unbiased=True, shared=True), set[int]()
     first = run["still"] + 2  # the round after the first step
-    assert masks(compressor, first, len(theirs) - 1) == run["masks"]
+    assert masks(compressor, first, len(theirs) - 1) == run["masks"][:ROUNDS]
 
     def train(node: int, model: Model, message: Message) -> Model:
         a, labels = rows(node)
@@ -114,7 +118,7 @@ def test_byz_dasha_page() -> None:
 def test_rosdhb_with_a_liar() -> None:
     run, theirs = recorded("rosdhb")
     compressor = RandomK(k=run["k"], unbiased=True, shared=True)
-    assert masks(compressor, 1, len(theirs) - 1) == run["masks"]
+    assert masks(compressor, 1, len(theirs) - 1) == run["masks"][:ROUNDS]
 
     def train(node: int, model: Model, message: Message) -> Model:
         return {"w": gradient(model["w"], *rows(node), run["mu"]) * (-3 if node == NODES - 1 else 1)}
