@@ -356,7 +356,7 @@ def read_gaps(data: Bytes, size: int, k: int, d: int, r: int, words: Any) -> Int
 def make_words(frequencies: npt.NDArray[np.uint16], words: Any) -> None:
     """Accelerate the building of the tables of the rANS model ``words``."""
     low = np.array(words.low, np.int16)
-    kernel("make_words")(*map(address, (words.memory, words.nodes, frequencies)), frequencies.size, address(low))
+    kernel("make_words")(address(words.memory), address(words.nodes), address(frequencies), frequencies.size, address(low))
 
 
 @_accelerates

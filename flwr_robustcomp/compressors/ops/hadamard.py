@@ -21,6 +21,7 @@ from flwr_robustcomp.compressors.ops import accelerator
 from flwr_robustcomp.compressors.ops.namespace import (
     Array,
     Floats,
+    SameArray,
     contiguous,
     namespace,
     to_device,
@@ -64,13 +65,13 @@ def runs_of_blocks(sizes: Sequence[int], most: int = TOGETHER) -> Iterator[tuple
             first, start, left = first + count, start + count * size, left - count
 
 
-def rotate(x: Array, seed: int, round_: int, *, first: int = 0) -> Array:
+def rotate(x: SameArray, seed: int, round_: int, *, first: int = 0) -> SameArray:
     """Apply the randomised Hadamard rotation R of (seed, round) to x, shape (..., d), float32 or float64, keeping its dtype.
 
     x may be whole Hadamard blocks cut from a longer vector. ``first`` is then its offset there, a multiple of `MAX_BLOCK`.
     """
     x = contiguous(x)
-    y = namespace(x).empty_like(x)
+    y: SameArray = namespace(x).empty_like(x)
     _rotate(x, y, seed, round_, first)
     return y
 
@@ -83,8 +84,8 @@ def _rotate(x: Array, out: Array, seed: int, round_: int, first: int) -> None:
 
 
 def unrotate(
-    y: Array, seed: int, round_: int, *, first: int = 0, factors: Floats | None = None, out: Array | None = None
-) -> Array:
+    y: SameArray, seed: int, round_: int, *, first: int = 0, factors: Floats | None = None, out: SameArray | None = None
+) -> SameArray:
     """Apply the inverse Hadamard rotation R^T to y, keeping its dtype; the shared arguments are as for `rotate`.
 
     H is symmetric, so the inverse just applies the random signs last.
@@ -97,7 +98,7 @@ def unrotate(
         The contiguous output, in the dtype of y; it may be y itself.
     """
     y = contiguous(y)
-    x = namespace(y).empty_like(y) if out is None else out
+    x: SameArray = namespace(y).empty_like(y) if out is None else out
     _unrotate(y, x, factors, seed, round_, first)
     return x
 

@@ -6,7 +6,7 @@ is imported only if a tensor arrives.
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -15,6 +15,8 @@ from flwr_robustcomp._internal.lazy import torch
 
 Array: TypeAlias = Any
 """A NumPy array, or a tensor on any device."""
+
+SameArray = TypeVar("SameArray", bound=Array)
 
 Floats = npt.NDArray[np.floating]
 Doubles = npt.NDArray[np.float64]
@@ -69,7 +71,7 @@ def pack_bits(bits: Array) -> Array:
     if is_numpy(bits):
         return np.packbits(bits, axis=-1, bitorder="little")
     padded = torch.nn.functional.pad((bits != 0).to(torch.uint8), (0, -bits.shape[-1] % 8))
-    return (padded.unflatten(-1, (-1, 8)) << _shifts(bits)).sum(-1, dtype=torch.uint8)
+    return (padded.reshape(*bits.shape[:-1], -1, 8) << _shifts(bits)).sum(-1, dtype=torch.uint8)
 
 
 def unpack_bits(packed: Array) -> Array:

@@ -119,7 +119,7 @@ def worst_error(bits: int) -> float:
 
 @dataclass(eq=False, slots=True)
 class PackedBlocks:
-    """The same consecutive blocks of m vectors, as `encode` has packed them. Those of all but the last 4096 entries are full.
+    """The same consecutive blocks of m vectors, as `encode` has packed them. Only the last few may be short.
 
     Attributes
     ----------

@@ -27,7 +27,7 @@ from flwr_robustcomp.compressors.ops.namespace import (
 )
 from flwr_robustcomp.compressors.ops.signs import GROUP, alike, codes_of, subset_sums
 
-_WORDS = 1 << 11
+_RANKED_WORDS = 1 << 11
 """How many 64-bit words of each vector's sign bits NumPy processes at once. A few hundred such chunks fit in a core's cache."""
 
 Words = npt.NDArray[np.uint64]
@@ -52,7 +52,7 @@ def add_uncut(
     above = plus.stacked()
     below = None if minus is None else minus.stacked()
     counts = np.zeros((2, *order.shape), np.int64)
-    for block, count, start, size in alike(sizes, _WORDS):
+    for block, count, start, size in alike(sizes, _RANKED_WORDS):
         blocks, block_order = slice(block, block + count), order[block : block + count].T  # (k, count)
         positive = _ranked(blocks_in(above, start, size, count), block_order)  # (k, count, words)
         negative = (

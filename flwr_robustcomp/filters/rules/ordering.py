@@ -5,11 +5,11 @@ from __future__ import annotations
 import functools
 
 import numpy as np
-import numpy.typing as npt
+
+from flwr_robustcomp.compressors.ops.namespace import Floats
 
 __all__ = ["FEW_ROWS", "sorted_columns"]
 
-Floats = npt.NDArray[np.floating]
 
 FEW_ROWS = 32
 """Up to so many rows, NumPy's sort spends its time on starting each column, and takes 2 to 10 times as long as a network."""

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.ops.columns import Columns
+from flwr_robustcomp.compressors.ops.namespace import Floats
 from flwr_robustcomp.compressors.ops.norms import wide_magnitudes
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.rules.base import Mass, Rule
@@ -21,7 +22,6 @@ from flwr_robustcomp.filters.rules.sign_ranks import add_uncut_signs
 
 __all__ = ["Median", "TrimmedMean", "add_trimmed_mean", "trimmed_columns", "used_columns"]
 
-Floats = npt.NDArray[np.floating]
 
 _ENTRIES = 1 << 18
 """About so many entries are trimmed at a time, so that the passes over them stay in the cache."""
