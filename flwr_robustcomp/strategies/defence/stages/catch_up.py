@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -22,7 +22,7 @@ from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.log import Notice
 from flwr_robustcomp.strategies.defence.notes import Directions
-from flwr_robustcomp.strategies.defence.stage import Arrays, Stage, tuned
+from flwr_robustcomp.strategies.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, with_momentum
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
@@ -35,7 +35,7 @@ _EARLY_MARGIN = 3.0
 """Updates agree most in the first round. So nodes below this multiple of ``cancelling`` there cancel from the start."""
 
 _BUILDING_UP = 1.35
-"""A momentum beta that starts from zero makes the second update about 1 + beta times as long as the first."""
+"""A momentum beta that starts from zero makes a node's second update about 1 + beta times as long as the first."""
 
 
 class _Step(NamedTuple):
@@ -45,10 +45,14 @@ class _Step(NamedTuple):
     opposed: int = 0  # how many means in a row have pointed against the step before
 
 
+_FirstNorms = tuple[Mapping[int, float], Mapping[int, float]]
+"""The norm of each node's first update, and that of its second."""
+
+
 class _State(NamedTuple):
     skew: EarlyMean = EarlyMean()
     last: _Step | None = None
-    first_norms: tuple[float, ...] = ()  # the upper quartiles of the norms in the first two rounds
+    first_norms: _FirstNorms = ({}, {})
 
 
 @dataclass(frozen=True)
@@ -75,8 +79,8 @@ class CatchUp(Stage):
     - from the second mean in a row that opposes the last step, because the model has passed the optimum. One may do so by
       chance, and among sampled nodes two. This is the restart of O'Donoghue and Candes (2015), with that patience;
     - if the nodes keep a momentum across rounds, because the two together oscillate. Most of them then say so, as
-      `ClientMomentum` does, or the norms' upper quartile grows by over a third from the first round to the second. The
-      mean is still stretched. A warm-up of the learning rate looks the same;
+      `ClientMomentum` does, or the norms' upper quartile grows by over a third from their first updates to their second, in
+      whatever rounds these come. The mean is still stretched. A warm-up of the learning rate looks the same;
     - under a server optimiser, or if the model is not where the last step led, because the app's code takes its own steps;
     - in a model with running statistics, which attackers could leave behind the weights;
     - in asynchronous rounds, or if the nodes replace arrays, as under SCAFFOLD.
@@ -118,10 +122,7 @@ class CatchUp(Stage):
         state = state._replace(last=None)
         if survivors.directions is None or not survivors.context.plain_steps or round_.has_statistics:
             return survivors, state
-        if len(state.first_norms) < 2:
-            # The median can grow without momentum, because the first step serves the nodes with the longest updates.
-            upper_quartile = float(np.quantile(survivors.full_lengths / round_.inflations, 0.75))
-            state = state._replace(first_norms=(*state.first_norms, upper_quartile))
+        state = state._replace(first_norms=_with_round(state.first_norms, survivors))
         round_skew = _skew(survivors, survivors.expected(self.trim))
         state = state._replace(skew=state.skew.after(min(round_skew, self.most_lag)))
         lag = state.skew.value
@@ -183,8 +184,8 @@ class CatchUp(Stage):
     def save(self, state: _State) -> Arrays:
         """Serialise the skew, the first norms and the last step for a checkpoint."""
         arrays: dict[str, object] = {"skew": state.skew}
-        if state.first_norms:
-            arrays["first_norms"] = state.first_norms
+        for name, norms in zip(("first", "second"), state.first_norms, strict=True):
+            arrays |= {f"{name}_nodes": ids_to_bytes(norms), f"{name}_norms": np.array([*norms.values()], float)}
         if state.last is not None:
             arrays |= {**state.last._asdict(), "vector": state.last.vector.dense().numpy()}
         return super().save(arrays)
@@ -194,9 +195,7 @@ class CatchUp(Stage):
         state = super().load(arrays)
         if not state:
             return _State()
-        norms = state.pop("first_norms", np.zeros(0))
-        self.finite({"first_norms": norms}, first_norms=(min(norms.size, 2),))
-        first_norms = tuple(norms.tolist())
+        first_norms = self._take_norms(state, "first"), self._take_norms(state, "second")
         if "vector" not in state:
             return _State(EarlyMean(*self.finite(state, skew=(3,))["skew"].tolist()), None, first_norms)
         self.finite(state, signed=_Step._fields, skew=(3,), vector=(state["vector"].size,), end=(), progress=(), opposed=())
@@ -204,13 +203,34 @@ class CatchUp(Stage):
         last = _Step(vector, float(state["end"]), float(state["progress"]), int(state["opposed"]))
         return _State(EarlyMean(*state["skew"].tolist()), last, first_norms)
 
+    def _take_norms(self, state: dict[str, Any], name: str) -> dict[int, float]:
+        """Remove some nodes' norms from a loaded state, and validate them."""
+        nodes = state.pop(f"{name}_nodes", ids_to_bytes([]))
+        norms = state.pop(f"{name}_norms", np.zeros(0))
+        self.finite({"nodes": nodes, "norms": norms}, nodes=(norms.size, 8), norms=(norms.size,))
+        return dict(zip(ids_from_bytes(nodes), norms.tolist(), strict=True))
 
-def _nodes_have_momentum(round_: Round, first_norms: tuple[float, ...]) -> bool:
-    """Whether most nodes declare a momentum, or one has built up over the first two rounds."""
+
+def _with_round(first_norms: _FirstNorms, survivors: Survivors) -> _FirstNorms:
+    """Add the norms of a round's updates that are their node's first or second."""
+    firsts, seconds = first_norms
+    norms = survivors.by_node(survivors.full_lengths / survivors.round_.inflations)
+    returning = {node: norm for node, norm in norms.items() if node in firsts}
+    return {**norms, **firsts}, {**returning, **seconds}
+
+
+def _nodes_have_momentum(round_: Round, first_norms: _FirstNorms) -> bool:
+    """Whether most nodes declare a momentum, or one has built up over their first two updates."""
     declaring = sum(update.has_momentum for update in round_.updates)
     if 2 * declaring > len(round_):
         return True
-    return len(first_norms) == 2 and first_norms[1] > _BUILDING_UP * first_norms[0] > 0
+    firsts, seconds = first_norms
+    pairs = [(norm, seconds[node]) for node, norm in firsts.items() if node in seconds]
+    if not pairs:
+        return False
+    # The median can grow without momentum, because the first step serves the nodes with the longest updates.
+    first, second = np.quantile(pairs, 0.75, axis=0)
+    return bool(second > _BUILDING_UP * first > 0)
 
 
 def _skew(survivors: Survivors, trim: int) -> float:
