@@ -1,7 +1,8 @@
 """The place of the masks of zeros (`compressors.coding.zeros`) in a reply, and in a change of the model.
 
 A reply lists its masks in the field `FIELD` of `wire.exact.RECORD`, as ``array:length`` items between commas. The masks follow
-one another in the Array `ARRAY`. On the downlink, `attached` puts a mask in front of a compressed change.
+one another in the Array `ARRAY`. On the downlink, `attached` puts a mask in front of a compressed change: one of zeros, or
+one of the slices that the change leaves untouched.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire import npy
 from flwr_robustcomp.wire.exact import RECORD
 
-__all__ = ["ARRAY", "EVERY_ZERO", "FIELD", "FORMAT", "attached", "detached", "is_listed", "read", "write"]
+__all__ = ["ARRAY", "EVERY_ZERO", "FIELD", "FORMAT", "UNTOUCHED_FORMAT", "attached", "detached", "is_listed", "read", "write"]
 
 FORMAT = "robustcomp/zeros/1"
 """A server that reads masks lists this among its stypes (`offer.READS`)."""
@@ -26,10 +27,12 @@ FORMAT = "robustcomp/zeros/1"
 EVERY_ZERO = "robustcomp/zeros/every"
 """A server lists this too if the app's own code reads the replies. Each changed array with any zero then has a mask."""
 
+UNTOUCHED_FORMAT = "robustcomp/untouched/1"
+"""That of a change's mask of untouched slices (`packing.untouched.write_slices`)."""
+
 FIELD = "zeros"
 ARRAY = "robustcomp.zeros"
 
-_PREFIX = f"{FORMAT}+"
 _LENGTH = struct.Struct("<I")
 _ITEM = re.compile(r"([0-9]{1,9}):([0-9]{1,12})")
 
@@ -67,18 +70,21 @@ def read(content: RecordDict, array: Array, layout: Layout) -> dict[str, bytes]:
 # -- on the downlink -----------------------------------------------------------------------------------------------------
 
 
-def attached(change: Array, mask: bytes) -> Array:
-    """Return a compressed change with the mask of the array's new zeros."""
-    return Array(change.dtype, change.shape, _PREFIX + change.stype, _LENGTH.pack(len(mask)) + mask + change.data)
+def attached(change: Array, mask: bytes | None, format_: str) -> Array:
+    """Return a compressed change with a mask of this format, if there is one."""
+    if mask is None:
+        return change
+    return Array(change.dtype, change.shape, f"{format_}+{change.stype}", _LENGTH.pack(len(mask)) + mask + change.data)
 
 
-def detached(array: Array) -> tuple[Array, bytes | None]:
+def detached(array: Array, format_: str) -> tuple[Array, bytes | None]:
     """Invert `attached` for an untrusted Array. The mask is None if it has none."""
-    if not array.stype.startswith(_PREFIX):
+    prefix = f"{format_}+"
+    if not array.stype.startswith(prefix):
         return array, None
     end = _LENGTH.size
     if end <= len(array.data):
         end += _LENGTH.unpack_from(array.data)[0]
     if end > len(array.data):
-        raise WireError(f"a change with a mask of zeros must have at least {end} bytes, got {len(array.data)}")
-    return Array(array.dtype, array.shape, array.stype.removeprefix(_PREFIX), array.data[end:]), array.data[_LENGTH.size : end]
+        raise WireError(f"a change with a mask must have at least {end} bytes, got {len(array.data)}")
+    return Array(array.dtype, array.shape, array.stype.removeprefix(prefix), array.data[end:]), array.data[_LENGTH.size : end]

@@ -15,8 +15,9 @@ from flwr_robustcomp.compressors.coding.masks import Doubles
 from flwr_robustcomp.compressors.coding.values import Values, widened
 from flwr_robustcomp.compressors.packing.exact import has_decaying_slice, least_sampled_energy, mean_square_step
 from flwr_robustcomp.compressors.packing.padding import Padding
+from flwr_robustcomp.errors import WireError
 
-__all__ = ["IdleSlices", "decaying_slices", "inner_products", "untouched_slices"]
+__all__ = ["IdleSlices", "decaying_slices", "inner_products", "read_slices", "untouched_slices", "write_slices"]
 
 _BAND = 1 << 16
 """About so many entries are read at a time."""
@@ -73,6 +74,21 @@ def decaying_slices(before: Values, after: Values) -> Padding:
         other_energies = energies - np.nan_to_num(products**2 / old_energies)
         masks[axis] = other_energies <= QUIET * mean_square_step(before, after) * after.size / length
     return masks
+
+
+def write_slices(slices: Padding, shape: tuple[int, ...]) -> bytes:
+    """Return one bit for each position along each axis from the second on, with the first bit highest."""
+    masks = [slices.get(axis, np.zeros(shape[axis], np.bool_)) for axis in range(1, len(shape))]
+    return np.packbits(np.concatenate(masks)).tobytes()
+
+
+def read_slices(data: bytes, shape: tuple[int, ...]) -> Padding:
+    """Invert `write_slices`; `WireError` if the bytes do not fit the shape."""
+    count = sum(shape[1:])
+    if not count or len(data) != -(-count // 8):
+        raise WireError(f"a mask of slices must have a bit for each later index of {shape[:8]}, got {len(data)} bytes")
+    bits = np.unpackbits(np.frombuffer(data, np.uint8), count=count).view(np.bool_)
+    return dict(enumerate(np.split(bits, np.cumsum(shape[1:-1], dtype=int)), start=1))
 
 
 def inner_products(first: Doubles, second: Doubles, axis: int) -> Doubles:

@@ -177,7 +177,8 @@ def change_record(change: Change, version: int) -> ArrayRecord:
 def _array_of(part: Part) -> Array:
     if isinstance(part, Added):
         packed = wire.pack(part.payload, part.compressor)
-        return packed if part.zeros is None else wire.zeros.attached(packed, part.zeros)
+        packed = wire.zeros.attached(packed, part.untouched, wire.zeros.UNTOUCHED_FORMAT)
+        return wire.zeros.attached(packed, part.zeros, wire.zeros.FORMAT)
     if isinstance(part, Rounded):
         return wire.rounded.write(part.values.shape, dtype_name(part.values.dtype), part.rows)
     return npy.write(stored_of(part.values))
@@ -268,12 +269,14 @@ def read_change(arrays: Mapping[str, Array], replica: Replica) -> Replica:
 
 def _changed_values(array: Array, old: Values | None) -> Values:
     """Return what an untrusted Array makes of the ``old`` values, if there are any; `WireError` if it is malformed."""
-    array, mask = wire.zeros.detached(array)
-    if array.stype == wire.deflated.STYPE and mask is None:
+    array, zeros = wire.zeros.detached(array, wire.zeros.FORMAT)
+    array, untouched = wire.zeros.detached(array, wire.zeros.UNTOUCHED_FORMAT)
+    is_bare = zeros is None and untouched is None
+    if array.stype == wire.deflated.STYPE and is_bare:
         return wire.deflated.decode(array).view
-    if array.stype in wire.rounded.STYPES and mask is None:
+    if array.stype in wire.rounded.STYPES and is_bare:
         return wire.rounded.read(array, old)
-    if not wire.is_packed(array) and mask is None:
+    if not wire.is_packed(array) and is_bare:
         stored = npy.read(array) if old is None else npy.read(array, old.shape, dtype_name(old.dtype))
         return stored.view
     if old is None or not old.size or dtype_name(old.dtype) not in DTYPE_NAMES:
@@ -281,7 +284,7 @@ def _changed_values(array: Array, old: Values | None) -> Values:
     compressor = wire.compressor_of(array)
     if type(compressor) is not Arraywise:
         raise WireError(f"a model is not sent by {compressor.codec!r}")
-    return plus(old, unpack_values(array, compressor, old.shape, dtype_name(old.dtype)), mask)
+    return plus(old, unpack_values(array, compressor, old.shape, dtype_name(old.dtype)), zeros, untouched)
 
 
 def arrays_after(changes: Sequence[Mapping[str, Array]], replica: Replica) -> Iterator[Replica]:

@@ -31,6 +31,7 @@ from flwr_robustcomp.compressors.packing.exact import (
     has_scattered_zeros,
     same_values,
 )
+from flwr_robustcomp.compressors.packing.untouched import read_slices, untouched_slices, write_slices
 from flwr_robustcomp.compressors.payload import dtype_name, working_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.kernels.library import each_array
@@ -65,12 +66,15 @@ def _kept(tensor: Tensor) -> Values:
     return as_view(tensor if tensor.is_cpu and not tensor.requires_grad else tensor.detach().cpu())
 
 
-def plus(old: Values, x: Values, mask: bytes | None = None, out: Values | None = None) -> Values:
-    """Return ``old + x`` in the dtype of ``old``, and zero where the ``mask`` says so. It overwrites ``out``, or else x."""
+def plus(old: Values, x: Values, zeros: bytes | None, untouched: bytes | None, out: Values | None = None) -> Values:
+    """Return ``old + x`` in the dtype of ``old``, except where the masks of `Added` say. It overwrites ``out``, or else x."""
     x = np.asarray(narrowed(x, dtype_name(old.dtype)), order="C")
     total = combine(np.add, x, old, out=x if out is None else out)
-    if mask is not None:
-        total[read_zeros(mask, old)] = 0
+    if untouched is not None:
+        for axis, mask in read_slices(untouched, old.shape).items():
+            total.swapaxes(0, axis)[mask] = old.swapaxes(0, axis)[mask]
+    if zeros is not None:
+        total[read_zeros(zeros, old)] = 0
     return total
 
 
@@ -78,16 +82,18 @@ def plus(old: Values, x: Values, mask: bytes | None = None, out: Values | None =
 class Added:
     """A compressed difference that is added to one array of the replica.
 
-    ``zeros`` is the mask of the places that are zero afterwards, if the array is pruned (`wire.zeros`).
+    ``zeros`` is the mask of the places that are zero afterwards, if the array is pruned (`wire.zeros`). ``untouched`` is
+    that of the columns and other slices that stay as they are, if there are any.
     """
 
     compressor: Arraywise
     payload: Payload
     zeros: bytes | None = None
+    untouched: bytes | None = None
 
     def onto(self, old: Values, room: Values) -> Values:
         """Return ``old`` plus the decompressed difference, written to the ``room``."""
-        return plus(old, self._decoded(room), self.zeros, room)
+        return plus(old, self._decoded(room), self.zeros, self.untouched, room)
 
     def _decoded(self, room: Values) -> Values:
         dtype = dtype_name(room.dtype)
@@ -219,7 +225,8 @@ def _added(aim: Values, old: Values, compressor: Arraywise, room: Values) -> _Mo
             raise
         return None
     zeros = write_zeros(old, aim) if has_scattered_zeros(old, aim) else None
-    added = Added(compressor, payload, zeros)
+    slices = untouched_slices(old, aim)
+    added = Added(compressor, payload, zeros, write_slices(slices, old.shape) if slices else None)
     values = added.onto(old, room)
     gap = distance(aim, values)
     if math.isfinite(gap) or np.isfinite(values).all():

@@ -67,7 +67,8 @@ def untrained_slices(shape, axis, decay):
         return {"w": (decay * model["w"] + step).astype("f4")}
 
     def get_no_noise(run):
-        assert abs(run.final["w"] - start).max(where=~is_trained, initial=0) < 1e-4
+        for model in run.all_models:
+            assert abs(model["w"] - start).max(where=~is_trained, initial=0) <= (0 if decay == 1 else 1e-4)
         assert np.mean(run.final["w"] != start) > 0.75
         assert run.reports[-1].bytes_received < 5 * start.nbytes / 12
 
