@@ -42,14 +42,14 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
             filters = held["filters"]
             options["filters"] = "+".join(stage.name for stage in (*filters, *held.get("defence_stages", ())))
             settings["filters"] = {stage.name: _as_json(stage) for stage in filters}
-            settings["stages"] = {stage.name: _parameters_of(stage) for stage in held.get("defence_stages", ())}
+            settings["stages"] = {stage.name: _stage_parameters(stage) for stage in held.get("defence_stages", ())}
         if isinstance(layer, CompressedStrategy):
             settings |= _as_json(layer.packing) | {"downlink": _as_json(layer.downlink_encoder.downlink)}
         settings["strategy"] |= options
     return settings
 
 
-def _parameters_of(stage: object) -> dict[str, Any]:
+def _stage_parameters(stage: object) -> dict[str, Any]:
     """Return a built-in stage's parameters. The strategy's ``trim`` is compared already."""
     if is_user_code(stage):
         return {}

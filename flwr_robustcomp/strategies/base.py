@@ -500,7 +500,10 @@ class CompressedStrategy(FedAvg):
             )
 
     def told(self, messages: Iterable[Message]) -> Iterable[Message]:
-        """Return the training messages unchanged. Subclasses override this hook to add data for the nodes."""
+        """Return the training messages unchanged. This is the server's one hook for a research algorithm.
+
+        An override may add a `wire.offer.RESEARCH_RECORD`. An update whose reply has that record is no step (`Update.is_step`).
+        """
         return messages
 
     def _need(self) -> MinimumNodes:

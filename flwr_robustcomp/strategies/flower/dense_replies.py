@@ -19,7 +19,6 @@ from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
 from flwr_robustcomp.strategies.report import Rejection
 from flwr_robustcomp.wire.flower import UNKNOWN_ERROR, Metadata, error_reply, private_copy
-from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = [
     "attachments_of",
@@ -58,7 +57,7 @@ def contents_as_sent(updates: Sequence[Update], expected: RoundRequest, *, bare:
     contents = []
     for update in updates:
         arrays = ArrayRecord()
-        if ESTIMATE not in update.message.content:  # a difference of updates gives no model
+        if update.is_step:
             request = expected.of(update.node_id)
             app_dtypes = request.layout.app_dtypes
             for name, tensor in request.model.items():

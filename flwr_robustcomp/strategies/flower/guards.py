@@ -61,7 +61,7 @@ class Guard:
         return True
 
     def _suspects(self, contents: Sequence[RecordDict]) -> dict[int, str]:
-        from flwr_robustcomp.strategies.hosting.attachments import unusual_values  # noqa: PLC0415 - only after a failure
+        from flwr_robustcomp.strategies.replies.attachments import unusual_values  # noqa: PLC0415 - only after a failure
 
         most = min(max(self.bound.attackers, 1), max(0, len(contents) - 1) // 2)
         return unusual_values(contents, most, self.bound.asked) | odd_ones(contents)

@@ -233,8 +233,8 @@ class StrategyAdapter:
         if warn and not self.differences and (self.wrapper or self.has_own_code):
             warn_of_updates(validated.accepted, expected, self.wrapper)
         if trim and self.has_own_code and not self.private and expected.has_model:
-            from flwr_robustcomp.strategies.hosting.attachments import clip_further_arrays  # noqa: PLC0415 - for own code
             from flwr_robustcomp.strategies.hosting.without_model import reject_spoilt  # noqa: PLC0415 - likewise
+            from flwr_robustcomp.strategies.replies.attachments import clip_further_arrays  # noqa: PLC0415 - for own code
 
             contents = [private_copy(update.message.content) for update in validated.accepted]
             trusted = [index for index, update in enumerate(validated.accepted) if roster[update.node_id].trusted]

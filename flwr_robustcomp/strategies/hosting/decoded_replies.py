@@ -23,8 +23,8 @@ from flwr_robustcomp.strategies.flower.dense_replies import (
 )
 from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import NORM_BIT
-from flwr_robustcomp.strategies.hosting.attachments import Outlier
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
+from flwr_robustcomp.strategies.replies.attachments import Outlier
 from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
 from flwr_robustcomp.strategies.replies.metrics import medians
 from flwr_robustcomp.wire.flower import private_copy, reply_to, with_content

@@ -26,10 +26,10 @@ from flwr_robustcomp.strategies.flower.guards import odd_ones
 from flwr_robustcomp.strategies.flower.optimisers import Pin, follow, hold
 from flwr_robustcomp.strategies.flower.private import is_clipped
 from flwr_robustcomp.strategies.hosting import NO_RESULT, Combined, StrategyAdapter, attributes_of
-from flwr_robustcomp.strategies.hosting.attachments import Outlier, outliers
 from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.widening import widened
+from flwr_robustcomp.strategies.replies.attachments import Outlier, outliers
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.uncollected import UNCOLLECTED
 

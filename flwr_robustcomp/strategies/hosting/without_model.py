@@ -6,8 +6,8 @@ import functools
 
 from flwr_robustcomp.strategies.flower.dense_replies import error_replies
 from flwr_robustcomp.strategies.hosting.adapter import Combined, StrategyAdapter
-from flwr_robustcomp.strategies.hosting.attachments import not_finite
 from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.replies.attachments import not_finite
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import Reason
 

@@ -41,7 +41,7 @@ from flwr_robustcomp.wire.flower import (
     parameters_to_ndarrays,
 )
 from flwr_robustcomp.wire.flower.callers import old_servers_rounds
-from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
+from flwr_robustcomp.wire.offer import RESEARCH_RECORD
 
 __all__ = ["OldStrategy"]
 
@@ -307,8 +307,8 @@ class _OldGrid(AvailableClients):
         return self._bundle.get([arrays], None, lambda: Parameters([bundle.join(bundle.entries_of(arrays))], bundle.STYPE))
 
     def _config(self, content: RecordDict) -> dict[str, Any]:
-        # Clients of the old API keep neither an estimate nor a replica.
-        records = [record for name, record in content.config_records.items() if name not in (ESTIMATE, HEADER)]
+        # Clients of the old API keep no replica, and no state for a research algorithm.
+        records = [record for name, record in content.config_records.items() if name not in (RESEARCH_RECORD, HEADER)]
         config = {name: value for record in records for name, value in record.items()}
         if _ROUND not in (content["config"] if self.config is None else self.config):
             config.pop(_ROUND, None)  # the new API's; an old client may take no key that it does not know

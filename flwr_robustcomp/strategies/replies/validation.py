@@ -334,6 +334,7 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
         deflated=deflated,
         choice=choice,
         has_momentum=client_momentum.RECORD in message.content,
+        is_step=wire.offer.RESEARCH_RECORD not in message.content,
     )
 
 

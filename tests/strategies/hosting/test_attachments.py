@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.hosting.attachments import FACTOR, clip_further_arrays, outliers
+from flwr_robustcomp.strategies.replies.attachments import FACTOR, clip_further_arrays, outliers
 from tests.support.federation import record, values
 from tests.support.rounding import ROUNDING
 
