@@ -46,6 +46,9 @@ CHANGED = {release: (*_ONE_DOWNLINK, *_ONE_DEFENCE) for release in PEERS} | {V10
 MASKED_DRIVE = r".*MaskedDrive"
 """`NonZeros` has taken its place."""
 
+LEDGER_RECORDS = r"call \.strategies:Ledger\.(save|load) "
+"""A strategy's ``state`` and ``restore`` have taken their place."""
+
 PASSED_ON = r"call \.:Checkpointed\.start \w+ is gone"
 """It takes whatever the strategy's own ``start`` takes, which tests/checkpoints calls by position and by name."""
 
@@ -56,7 +59,9 @@ def test_the_surface_of_a_release_still_resolves(release):
     breaks = surface.breaks((HERE / release / "documented.txt").read_text("utf-8"))
     changed = CHANGED.get(release, ())
     assert not "\n".join(
-        line for line in breaks if not any(re.match(pattern, line) for pattern in (*changed, MASKED_DRIVE, PASSED_ON))
+        line
+        for line in breaks
+        if not any(re.match(pattern, line) for pattern in (*changed, LEDGER_RECORDS, MASKED_DRIVE, PASSED_ON))
     )
     assert [pattern for pattern in changed if not any(re.match(pattern, line) for line in breaks)] == []
 

@@ -22,7 +22,6 @@ from flwr_robustcomp.strategies.core.remainders import Remainders, label_of, nee
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.npy import record_of
-from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = ["NextModel", "PostProcessor", "in_dtype_of"]
 
@@ -198,7 +197,7 @@ class PostProcessor:
             span = number
             within = 0
         compressor = round_.spans[span].compressor
-        if not isinstance(compressor, Arraywise) or ESTIMATE in update.message.content:  # that is a difference of updates
+        if not isinstance(compressor, Arraywise) or not update.is_step:
             return None
         with np.errstate(over="ignore"):
             entries = compressor.exact_entries(update.payloads[span], within)

@@ -61,6 +61,8 @@ class Update:
         The name of the model that the node trained, if it could choose (`wire.choice`).
     has_momentum : bool
         Whether the node says that its update is a moving average over rounds.
+    is_step : bool
+        Whether the payloads are the node's step. A research algorithm may send something else, such as a difference of steps.
     untouched : dict of str to IdleSlices
         The slices of each quantised array that training has not changed, or that only decay (`packing.untouched`).
     """
@@ -83,6 +85,7 @@ class Update:
     deflated: dict[str, int] = field(default_factory=dict)
     choice: str = ""
     has_momentum: bool = False
+    is_step: bool = True
     untouched: dict[str, IdleSlices] = field(default_factory=dict)
 
 

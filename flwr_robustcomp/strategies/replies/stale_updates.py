@@ -24,7 +24,6 @@ from flwr_robustcomp.strategies.replies.validation import Overflow, RoundRequest
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Rejection
 from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
 from flwr_robustcomp.wire.flower import LOG, Metadata
-from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = ["StaleUpdates"]
 
@@ -151,7 +150,7 @@ class StaleUpdates:
         then, now, node, left = self._past[round_], self._past[self._round], update.node_id, 1.0
         x = decompress_spans(update.payloads, then.spans, self._now.layout.working_dtype)
         # Neither a difference from an estimate nor bare signs say how far their node wants the model to go.
-        is_step = ESTIMATE not in update.message.content and all(span.compressor.embeds_norm for span in now.spans)
+        is_step = update.is_step and all(span.compressor.embeds_norm for span in now.spans)
         if self._arrivals.asynchronous and is_step and (norm := vector_norm(x, 2)):
             left = self._share_left(x, norm, round_, new=node in self._unused)
             validated.full_norms[node] = norm
