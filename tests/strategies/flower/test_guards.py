@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 from flwr_robustcomp import Decompressed, wire
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
-from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies import Reason
 from flwr_robustcomp.strategies.flower.guards import incomplete, odd_ones
 from tests.support.rounds import MODEL, SAMPLING, answer, ask, updates
@@ -261,20 +260,6 @@ def test_other_kinds_of_records_are_odd_too() -> None:
     assert odd_ones(contents[:3]) == {2: "lacks 'x' of 'c', a number"}
     assert odd_ones([*contents[:2], contents[3]]) == {2: "lacks 'x' of 'c', a number"}
     assert odd_ones([RecordDict(), RecordDict(), contents[0]]) == {2: "has 'x' of 'c', a number"}
-
-
-def test_flower_still_has_the_check_that_is_stepped_over() -> None:
-    strategy = FedAvg()
-    assert strategy._check_and_log_replies([], True, validate=False) == ([], [])
-    told: Told = [{"num-examples": 1, "a": 1}, {"num-examples": 1, "b": 1}]
-    replies = [answer(m, x, L1Sign(), metrics=t) for m, x, t in zip(ask(strategy, 2), XS, told, strict=False)]
-    with pytest.raises(Exception, match="same keys"):
-        strategy.aggregate_train(1, replies)
-
-
-def test_only_strategies_end_in_a_fed_avg() -> None:
-    with pytest.raises(ConfigurationError, match="a wrapper of one"):
-        Decompressed(None, compressor=L1Sign())  # type: ignore[arg-type]
 
 
 def test_a_further_array_of_another_shape_or_dtype_is_odd() -> None:

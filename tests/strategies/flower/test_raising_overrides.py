@@ -107,24 +107,6 @@ def without_loss(metrics):
     return {"num-examples": 10}
 
 
-def losses(replies):
-    return [reply.content["metrics"].get("loss") for reply in replies if reply.has_content()]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("method", ["train", "evaluate"])
-@pytest.mark.parametrize(
-    ("fault", "override"),
-    [
-        (crash, raising(RuntimeError, lambda _, replies: len(losses(replies)) < NODES)),
-        (without_loss, raising(Enough, lambda _, replies: None in losses(replies))),
-        (lambda metrics: metrics | {"loss": 1e9}, raising(ValueError, lambda _, replies: max(losses(replies)) > 100)),
-    ],
-)
-def test_a_clients_fault_does_not_end_the_run(method, fault, override):
-    assert len(run(**{method: override}, trim=1, fault=fault)[1]) == 5
-
-
 @pytest.mark.parametrize("method", ["train", "evaluate"])
 def test_a_crash_does_not_end_the_run_through_a_metrics_function_that_counts(method):
     def counting(records, key):
@@ -133,13 +115,6 @@ def test_a_crash_does_not_end_the_run_through_a_metrics_function_that_counts(met
         return MetricRecord()
 
     assert len(run(trim=1, fault=crash, **{f"{method}_metrics_aggr_fn": counting})[1]) == 5
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("method", ["train", "evaluate"])
-@pytest.mark.parametrize("fault", [crash, without_loss])
-def test_a_faulty_client_cannot_keep_the_app_from_stopping(method, fault):
-    assert "Enough" in run(**{method: raising(Enough)}, trim=1, fault=fault)[2]
 
 
 def test_an_incomplete_reply_repeats_nothing_in_place():

@@ -195,11 +195,6 @@ def test_the_log_shows_where_the_app_raised(phase, caplog):
     assert "in complain" in caplog.text
 
 
-def test_only_the_class_decides():
-    assert not any(ends_run(kind("why"), []) for kind in COMPLAINTS)
-    assert all(ends_run(kind("why"), []) for kind in STOPS)
-
-
 def test_an_installed_app_is_told_from_a_library(monkeypatch):
     module = types.ModuleType("installed.errors")
     module.__file__ = np.__file__

@@ -180,6 +180,16 @@ def test_a_text_that_the_strategy_does_not_know_gets_its_sender_rejected():
     assert sorted(strategy.kinds) == [0] * 4 + [1] * 5
 
 
+@pytest.mark.parametrize(
+    ("sent", "seen"),
+    [(range(10), range(10)), ([0, 0, *[1] * 8], [0, 0, *[1] * 8]), ([0, 0, *[5] * 8], [1, 1, *[5] * 8])],
+    ids=["ids", "flags", "a count"],
+)
+def test_ids_and_flags_stay_but_a_count_of_zero_is_clipped(sent, seen):
+    _, strategy = run(Summing(fraction_evaluate=0.0), lambda node, _: ({"value": sent[node]}, {}))
+    assert sorted(content["metrics"]["value"] for content in strategy.contents) == [*seen]
+
+
 def test_a_missing_metric_does_not_cost_a_private_round():
     inner = Weighing(fraction_evaluate=0.0)
     inner.first = 9

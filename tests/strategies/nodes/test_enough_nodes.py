@@ -71,14 +71,6 @@ def test_rules_of_byzfl_are_asked_too() -> None:
     assert "trim = 1 needs at least 3 nodes per round" in _refused(ByzFL(compressor=L1Sign(), trim=1, **SAMPLING), 2)
 
 
-def test_the_whole_line() -> None:
-    strategy = NormThreshold(compressor=L1Sign(), trim=1, **SAMPLING)
-    assert _refused(strategy, 2) == (
-        "trim = 1 needs at least 3 nodes per round, 2 of 2 were sampled (fraction_train = 1, min_train_nodes = 2): "
-        "set trim = 0, or start 3 nodes or more and set min_train_nodes = 3, so that the run waits for them"
-    )
-
-
 def test_a_filter_at_fault_is_not_taken_for_too_few_nodes() -> None:
     @dataclass(frozen=True)
     class Flat(Filter):

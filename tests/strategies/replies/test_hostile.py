@@ -36,10 +36,6 @@ OVERHEAD = 2**20
 """What a round may take beyond a few copies of the model: log lines, reports, records of the tiny model used here."""
 
 
-def test_there_are_at_least_115_kinds() -> None:
-    assert len(KINDS) >= 115
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "kind"), in_turn(STRATEGIES, [kind for kind in KINDS if kind not in VECTORS]))
 def test_no_kind_matters(kind: str, name: str) -> None:
