@@ -25,7 +25,7 @@ import functools
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints  # noqa: TID251 - only our classes
+from typing import Annotated, Any, NamedTuple, TypeVar, cast, get_args, get_origin, get_type_hints  # noqa: TID251 - only our classes
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from pydantic import TypeAdapter, ValidationError
@@ -72,7 +72,8 @@ class Entry(Place):
 
     def write(self, records: RecordDict, value: Any, kind: Any = Any) -> None:
         """Add the value to the ``records``."""
-        records[self.record] = ConfigRecord({**records.get(self.record, {}), self.key: self._dumped(value, kind)})
+        entries = self._found(records, ConfigRecord) or ConfigRecord()
+        records[self.record] = ConfigRecord({**entries, self.key: self._dumped(value, kind)})
 
     def read(self, records: RecordDict, kind: Any = Any) -> Any:
         """Return the validated value, or None."""
@@ -164,8 +165,8 @@ def to_records(state: object) -> RecordDict:
     """Return the records that hold a state."""
     records = RecordDict()
 
-    def write(part: object) -> None:
-        for name, kind, place, default in _fields_of(type(part)):
+    def write(part: Any) -> None:
+        for name, kind, place, default in _fields_of(part.__class__):
             value = getattr(part, name)
             if place is None:
                 write(value)
@@ -179,7 +180,7 @@ def to_records(state: object) -> RecordDict:
 def from_records(cls: type[S], records: RecordDict) -> S:
     """Return the state of this class that the ``records`` hold, or raise `ConfigurationError`."""
     values = {}
-    for name, kind, place, default in _fields_of(cls):
+    for name, kind, place, default in _fields_of(cast("Any", cls)):
         if place is None:
             values[name] = from_records(kind, records)
         elif (value := place.read(records, kind)) is not None:

@@ -178,9 +178,10 @@ class OldStrategy(Facade, OldApiStrategy):
             return None
         progress = self.defence.history.progress
         progress.log_best()
-        if progress.best.arrays is None or progress.best.round_ == server_round:
+        best = progress.best
+        if best is None or best.arrays is None or best.round_ == server_round:
             return None
-        parameters.tensors = parameters_in(progress.best.arrays).tensors
+        parameters.tensors = parameters_in(best.arrays).tensors
         return self._evaluated(server_round, parameters)
 
     def _evaluated(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
