@@ -17,8 +17,6 @@ from benchmarks.harness.deployment.superlink import Deployment, Node, wait_for
 from tests.deployment.logged_metrics import copy_quickstart
 from tests.deployment.pauses import Pauses
 
-__all__ = ["COORDINATES", "ROUNDS", "Played", "Stories", "app_folder", "play"]
-
 NAMES = ("first", "second", "restarted", "sleeper", "liar", "doomed")
 """Every SuperNode, in the order of their partition ids; each has a relay of its own before the SuperLink."""
 

@@ -8,8 +8,6 @@ from pathlib import Path
 
 from benchmarks.harness.deployment.superlink import Run, wait_for
 
-__all__ = ["Pauses"]
-
 _HOLD = """
 
 def global_evaluate(server_round, arrays, evaluate=global_evaluate):

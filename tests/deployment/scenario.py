@@ -15,8 +15,6 @@ from tests.deployment.logged_metrics import copy_quickstart
 from tests.deployment.pauses import Pauses
 from tests.support.effort import EXHAUSTIVE
 
-__all__ = ["PACKED", "ROLES", "ROUNDS", "Outcome", "play"]
-
 ROLES = {"first": "honest", "second": "honest", "doomed": "honest", "poison": "poison", "garbage": "garbage", "late": "honest"}
 """Every SuperNode's role, in the order of their partition ids; the first one's traffic is counted."""
 

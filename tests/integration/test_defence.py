@@ -21,24 +21,15 @@ def test_a_node_that_opposes_nearly_orthogonal_ones_is_dropped_and_nobody_else(n
     assert all(report.filtered[node].filter == "reputation" for node in report.trimmed) and not report.weakened
 
 
-def run_with_sampled_attackers(table):
-    federation = Federation(drifting(4), nodes=100, **table)
-    federation.run(rounds=30, fraction_train=0.05)
-    return federation, [sorted(node for _, t, node in federation.wire if t == round_ and node < 4) for round_ in range(1, 31)]
-
-
-@pytest.mark.slow
-def test_sampled_attackers_are_dropped():
-    federation, sampled = run_with_sampled_attackers({})
-    assert any(sampled) and all(out == there for out, there in zip(dropped(federation), sampled, strict=True) if len(there) < 2)
-
-
 @pytest.mark.slow
 def test_the_default_drops_sampled_attackers_from_their_second_reply_on_and_nobody_else():
-    federation, sampled = run_with_sampled_attackers({})
+    federation = Federation(drifting(4), nodes=100)
+    federation.run(rounds=30, fraction_train=0.05)
+    sampled = [sorted(node for _, t, node in federation.wire if t == round_ and node < 4) for round_ in range(1, 31)]
     known = set()
     for out, there in zip(dropped(federation), sampled, strict=True):
         assert known.intersection(there) <= set(out) <= set(there)
+        assert out == there or len(there) > 1  # a lone attacker is dropped at once
         known.update(there)
     assert sum(map(len, sampled)) > len(known)
 

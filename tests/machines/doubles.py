@@ -15,8 +15,6 @@ from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.ops import hadamard as rotation
 from tests.machines.ulps import ULPS
 
-__all__ = ["other_last_bits", "with_other_eigenvectors", "with_other_factors", "with_other_products", "with_other_rotation"]
-
 Array = npt.NDArray[Any]
 
 

@@ -25,8 +25,6 @@ import torch
 from _pytest.assertion.rewrite import rewrite_asserts
 from torch import Tensor
 
-__all__ = ["SEED", "ULPS", "VARIABLE", "install", "moved"]
-
 Array = npt.NDArray[Any]
 
 VARIABLE = "ULPS_SEED"

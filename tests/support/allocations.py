@@ -13,8 +13,6 @@ from collections.abc import Callable
 import numpy as np
 from torch.profiler import ProfilerActivity, profile
 
-__all__ = ["allocated"]
-
 
 def allocated(call: Callable[[], object]) -> int:
     """Return the peak of numpy's and Python's allocations plus the peak of torch's while something is called."""

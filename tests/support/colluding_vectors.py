@@ -8,8 +8,6 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["CROWDS", "SHAPES", "Colluder", "Matrix", "colluding_rows", "draw", "rows_of"]
-
 Matrix = npt.NDArray[np.float64]
 
 CROWDS = ("noise", "common mean", "of many lengths", "on a line", "the same")

@@ -20,8 +20,6 @@ from tests.support.colluding_vectors import Matrix, draw, rows_of
 from tests.support.parts.filters import CHAINS
 from tests.support.parts.vectors import known
 
-__all__ = ["least", "outcome", "play"]
-
 
 def outcome(filters: Sequence[Filter], rows: Matrix) -> Matrix:
     """Return the aggregate, shape (d,), of vectors, shape (m, d); the first one, which is honest, is the server's root too."""

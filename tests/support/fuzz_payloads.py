@@ -26,8 +26,6 @@ from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.theory.catalogue import CATALOGUE
 from tests.support.payload_mutations import mutated
 
-__all__ = ["Finding", "Subject", "fuzz", "subjects"]
-
 _SIZES = (1, 7, 23, 64, 150)
 _SHAPES = ((130, 33), (1, 5), (33, 33))
 _FOLDED_SHAPES = ((130, 381), *_SHAPES[1:])

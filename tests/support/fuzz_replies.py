@@ -48,8 +48,6 @@ from tests.support.hostile_paths import PATHS
 from tests.support.hostile_rounds import trial_of
 from tests.support.reply_mutations import MUTATIONS, Surroundings, spoil
 
-__all__ = ["HONEST", "HOSTILE", "Arena", "PathArena", "Plan", "plans"]
-
 HOSTILE = TRIM
 HONEST = NODES - HOSTILE
 

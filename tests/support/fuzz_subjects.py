@@ -19,8 +19,6 @@ from flwr_robustcomp.strategies import ByzFL, Decompressed, NormThreshold, Polic
 from flwr_robustcomp.strategies.server_step import Adam
 from tests.support.parts.strategies import Sample, installed
 
-__all__ = ["NODES", "SUBJECTS", "TRIM", "Subject"]
-
 NODES = 20
 """Five of them lie: enough others for every chain, also where two replies of liars are rejected."""
 

@@ -16,8 +16,6 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.packing.packing import compress_spans
 
-__all__ = ["CHANNELS", "Knowledge"]
-
 
 @dataclass(frozen=True)
 class Knowledge:

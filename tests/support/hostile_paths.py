@@ -19,8 +19,6 @@ from flwr.serverapp.strategy.strategy_utils import aggregate_arrayrecords
 
 from tests.support.federation import record, values
 
-__all__ = ["ATTACKERS", "CLIP", "NODES", "PATHS", "Path"]
-
 NODES, ATTACKERS = 10, 2
 """The default trim, a fifth, covers exactly these."""
 

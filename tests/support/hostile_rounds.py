@@ -25,8 +25,6 @@ from tests.support.federation import record, values
 from tests.support.hostile_channels import CHANNELS, Knowledge
 from tests.support.hostile_paths import ATTACKERS, CLIP, NODES, PATHS
 
-__all__ = ["Trial", "trial_of"]
-
 Model = dict[str, np.ndarray]
 Spoil = Callable[[Message, Knowledge], Sequence[Message]]
 """Returns what the server gets in place of an attacker's honest reply, which it may change."""

@@ -7,8 +7,6 @@ from collections.abc import Sequence
 
 import numpy as np
 
-__all__ = ["mutated"]
-
 _DOUBLES = (math.nan, math.inf, -0.0, 1e308, 5e-324, 1.0)
 
 

@@ -17,8 +17,6 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 from flwr_robustcomp.wire.flower import SERVER_NODE_ID
 from tests.support.payload_mutations import mutated
 
-__all__ = ["MUTATIONS", "Surroundings", "spoil"]
-
 
 @dataclass(frozen=True)
 class Surroundings:

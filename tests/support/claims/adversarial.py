@@ -10,8 +10,6 @@ import numpy.typing as npt
 
 from flwr_robustcomp.filters.norm import shortest
 
-__all__ = ["ATTACKS", "Crowd", "Rows", "compressed", "projected", "share_of", "units"]
-
 Rows = npt.NDArray[np.float64]
 
 ATTACKS = ["shrink", "stretch", "either", "random", "together"]

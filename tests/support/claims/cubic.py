@@ -12,8 +12,6 @@ from flwr_robustcomp.theory import TrimmedCubic
 from flwr_robustcomp.theory.research.trimmed_cubic import step_spread
 from tests.support.claims.adversarial import ATTACKS, Crowd, Rows, compressed, projected, share_of, units
 
-__all__ = ["falls_by_cubic_steps", "nears_second_order_points", "steps_of_unlike_nodes"]
-
 
 def _theorem(rng: np.random.Generator, crowd: Crowd, smoothness: float, roughness: float, spread: float) -> TrimmedCubic:
     return TrimmedCubic(

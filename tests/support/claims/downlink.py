@@ -14,8 +14,6 @@ from flwr_robustcomp.theory.research.primal_feedback import sampling_noise
 from tests.support.claims.adversarial import ATTACKS, compressed, share_of, units
 from tests.support.claims.landscapes import SMOOTHNESS, Landscape
 
-__all__ = ["aggregates_differences", "feeds_back_both_ways", "follows", "forgets", "lags", "reaches_the_minimum", "samples"]
-
 _ROUNDS = (1, 5, 60)
 
 

@@ -14,8 +14,6 @@ from tests.support.claims.adversarial import Crowd, Rows, projected, share_of
 from tests.support.claims.landscapes import SMOOTHNESS, Landscape
 from tests.support.claims.runs import some_of, tilts_of, with_enough
 
-__all__ = ["descends_by_drawn_projections", "descends_with_drawn_feedback"]
-
 
 @dataclass(frozen=True)
 class _Draws:

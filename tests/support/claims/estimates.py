@@ -10,8 +10,6 @@ from flwr_robustcomp.theory import ByzDM21, LearntHessians
 from tests.support.claims.adversarial import ATTACKS, Rows, compressed, share_of, units
 from tests.support.claims.landscapes import SMOOTHNESS, Landscape
 
-__all__ = ["aggregates_momenta", "learns_hessians"]
-
 _RUNS = 64
 """Whose mean stands for the expectation."""
 

@@ -11,8 +11,6 @@ from flwr_robustcomp.theory.gain import SortRule, gain
 from flwr_robustcomp.theory.spectral_filter import filtered_floor, honest_loss, payload_scatter, rounding_scatter
 from tests.support.claims.adversarial import Rows, share_of, units
 
-__all__ = ["gains", "hides_colluders", "loses_honest_vectors", "misses_the_gradient", "rounds", "scatters"]
-
 
 def _scatter(x: Rows) -> float:
     return float(np.linalg.svd(x - x.mean(axis=0), compute_uv=False)[0] ** 2)

@@ -8,8 +8,6 @@ import numpy as np
 
 from tests.support.claims.adversarial import Rows
 
-__all__ = ["SMOOTHNESS", "Landscape"]
-
 SMOOTHNESS = 2.0
 
 

@@ -13,8 +13,6 @@ from flwr_robustcomp.theory.research.delayed_momentum import sampling_failure
 from tests.support.claims.adversarial import Rows, share_of, units
 from tests.support.claims.landscapes import SMOOTHNESS
 
-__all__ = ["hears_few_nodes", "masks_momenta", "samples_too_many_liars"]
-
 _ROUNDS = (1, 5, 60, 400)
 
 

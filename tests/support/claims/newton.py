@@ -10,8 +10,6 @@ from flwr_robustcomp.theory import TrimmedNewton
 from tests.support.claims.adversarial import Crowd, projected, share_of
 from tests.support.claims.runs import some_of
 
-__all__ = ["steps_by_newton_directions"]
-
 _BEND = math.atanh(1 / math.sqrt(3))
 """Where cosh^-2 is steepest; the slope is 4 / 3^1.5 there."""
 

@@ -12,8 +12,6 @@ from flwr_robustcomp.theory import Form, Theorem, error_floor, progress
 from flwr_robustcomp.theory.conditions import contraction
 from tests.support.claims.adversarial import Crowd, Rows, projected, share_of, units
 
-__all__ = ["contracts", "contracts_drawn", "floors", "progresses", "progresses_drawn"]
-
 _OUTCOMES = 12
 """Of a randomised compressor, all equally likely: a mean over them is an expectation, not an estimate."""
 

@@ -10,8 +10,6 @@ from flwr_robustcomp.theory import ByzDashaPage
 from tests.support.claims.adversarial import Rows, share_of, units
 from tests.support.claims.landscapes import SMOOTHNESS, Landscape
 
-__all__ = ["aggregates_minibatches"]
-
 _RUNS = 256
 """Whose mean stands for the expectation."""
 

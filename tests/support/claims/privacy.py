@@ -9,8 +9,6 @@ import numpy as np
 from flwr_robustcomp.theory import privacy_spent
 from tests.support.claims.adversarial import share_of
 
-__all__ = ["tells_apart"]
-
 
 def tells_apart(rng: np.random.Generator) -> float:
     """`privacy_spent`: P[S] - e^epsilon P'[S] over delta, for updates as far apart as clipping lets them be."""

@@ -15,16 +15,6 @@ from flwr_robustcomp.theory.trimmed_feedback import delta_for_feedback
 from tests.support.claims.adversarial import ATTACKS, Crowd, Rows, compressed, projected, share_of
 from tests.support.claims.landscapes import SMOOTHNESS, Landscape
 
-__all__ = [
-    "descends",
-    "descends_by_projections",
-    "descends_with_feedback",
-    "descends_with_trimmed_feedback",
-    "some_of",
-    "tilts_of",
-    "with_enough",
-]
-
 _ROUNDS = (1, 5, 60)
 _MOST = 0.97
 """Where a crowd asks for a larger delta than this, another is drawn: next to no step would be allowed."""

@@ -10,8 +10,6 @@ from flwr_robustcomp.filters.norm import shortest
 from flwr_robustcomp.theory import progress
 from tests.support.claims.adversarial import Crowd, share_of
 
-__all__ = ["lies_about_norms"]
-
 _DRAWLESS: tuple[Compressor, ...] = (TopK(k=4), L1Sign(), SparseTernary(k=2), SphericalNet(block=2, bits=4))
 
 

@@ -10,8 +10,6 @@ import numpy.typing as npt
 from flwr_robustcomp.theory.error_floor import epsilon_1, epsilon_2
 from tests.support.claims.adversarial import share_of
 
-__all__ = ["concentrates", "concentrates_in_every_direction", "concentrates_in_the_mean"]
-
 _Waves = npt.NDArray[np.complex128]
 
 

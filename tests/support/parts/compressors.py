@@ -27,8 +27,6 @@ from flwr_robustcomp.compressors import (
 from flwr_robustcomp.theory.catalogue import CATALOGUE
 from tests.support.parts.table import filled
 
-__all__ = ["COMPONENTS", "SAMPLES", "TRAINING", "TYPICAL"]
-
 _SAMPLES: dict[str, list[Compressor]] = {
     "cross-polytope": [CrossPolytope(), CrossPolytope(repetitions=40), CrossPolytope(repetitions=90, contraction=False)],
     "drive": [Drive(), Drive(unbiased_scale=True, seed=5).for_round(3), Drive(rotate=False)],

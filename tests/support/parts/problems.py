@@ -6,8 +6,6 @@ from typing import Any
 
 from flwr_robustcomp.simulations.problems import PROBLEMS
 
-__all__ = ["SMALL"]
-
 SMALL: dict[str, dict[str, Any]] = {
     **{name: {} for name in PROBLEMS},
     "classification": {"hidden": 3},

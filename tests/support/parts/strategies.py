@@ -21,8 +21,6 @@ from flwr_robustcomp.strategies import (
 from flwr_robustcomp.strategies.registry import OURS
 from tests.support.parts.table import filled
 
-__all__ = ["SAMPLES", "Sample", "installed"]
-
 
 @dataclass(frozen=True)
 class Sample:

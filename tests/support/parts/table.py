@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
-__all__ = ["filled", "gaps"]
-
 K = TypeVar("K")
 V = TypeVar("V")
 

@@ -7,8 +7,6 @@ import numpy.typing as npt
 
 from flwr_robustcomp.filters import Vectors
 
-__all__ = ["known"]
-
 Matrix = npt.NDArray[np.float64]
 
 
