@@ -143,10 +143,6 @@ class Trained:
         slots = self.exchange.layout.compressed
         return {slot.name: slot for slot in slots if slot.name in self.arrays and self._has_moved(slot)}
 
-    def each(self) -> tuple[Self]:
-        """Return the only update."""
-        return (self,)
-
     def take(self, slots: Sequence[Slot], *, keep_range: bool, will_store: bool) -> Floats:
         """Return the update of some consecutive arrays as one row, and free the replied arrays (see `Updates.take`)."""
         size = slots[-1].stop - slots[0].start

@@ -7,15 +7,16 @@ default's are encoded by NumPy alone, because importing torch would take longer 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, MutableMapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, ClassVar, Protocol, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast
 
 import numpy as np
 from flwr.app import Array, ConfigRecord, RecordDict
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import torch
+from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.clients.moved import Moved
 from flwr_robustcomp.clients.node import report_delta
 from flwr_robustcomp.clients.update import check_finite_update
@@ -40,7 +41,13 @@ from flwr_robustcomp.wire.packed import pack_encoded
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Compressed", "Memory", "MemoryLoader", "Sender", "Updates", "Uplink", "compress_updates"]
+__all__ = ["Compressed", "Memory", "MemoryLoader", "Records", "Sender", "Updates", "Uplink", "compress_updates"]
+
+Records = MutableMapping[str, Any]
+"""A node's state, or the records that will go into it."""
+
+_PARTS: OneSlot[Sequence[Part]] = OneSlot()
+"""The last result of `Uplink.parts`. The nodes of a process mostly leave the same arrays unquantised."""
 
 
 class Updates(Protocol):
@@ -49,9 +56,6 @@ class Updates(Protocol):
     @property
     def moved(self) -> Moved:
         """The arrays whose update is not zero."""
-
-    def each(self) -> Iterable[Updates]:
-        """Yield each node's update by itself."""
 
     def take(self, slots: Sequence[Slot], *, keep_range: bool, will_store: bool) -> Floats:
         """Return the updates of some consecutive arrays, shape (k, n), in working precision. The caller may overwrite them.
@@ -77,7 +81,7 @@ class Memory(ABC):
         """Add to the compression error of the last part whatever else must be kept, in place."""
 
     @abstractmethod
-    def keep(self, compressed: Compressed, content: RecordDict, state: RecordDict) -> None:
+    def keep(self, compressed: Compressed, content: RecordDict, state: Records) -> None:
         """Write the node's new ``state``, and add to the ``content`` of its reply what the server must know of that."""
 
 
@@ -119,15 +123,19 @@ class Uplink:
         is_arraywise = type(self.packing.compressor) is Arraywise and self.packing.granularity == "model"
         return is_arraywise and self.sends_update_alone and self.report_norm is None
 
-    def parts(self, moved: Moved) -> list[Part]:
+    def parts(self, moved: Moved) -> Sequence[Part]:
         """Return the parts in which such updates are compressed. Each `Arraywise` knows the arrays to leave unquantised."""
-        spans: Sequence[Span] = self.packing.spans(moved.layout, self.round_)
+        layout = moved.layout
+        spans = self.packing.spans(layout, self.round_)
         widths = {span.compressor.planes for span in spans if isinstance(span.compressor, Arraywise)}
-        if widths:
-            unquantised = {bits: moved.unquantised(bits) for bits in widths}
-            spans = [self._prepared(span, moved.layout, unquantised) for span in spans]
+        unquantised = {bits: moved.unquantised(bits) for bits in widths}
         needs_whole_update = self.report_norm is not None or self.report_delta or self.clip_norm is not None
-        return parts_of(spans, moved.layout.compressed, whole=needs_whole_update)
+
+        def prepare() -> list[Part]:
+            prepared = [self._prepared(span, layout, unquantised) for span in spans]
+            return parts_of(prepared, layout.compressed, whole=needs_whole_update)
+
+        return _PARTS.get([spans], (unquantised, self.load_memory is None, needs_whole_update), prepare)
 
     def _prepared(self, span: Span, layout: Layout, unquantised: dict[int, set[str]]) -> Span:
         compressor = span.compressor
@@ -171,7 +179,7 @@ class Compressed:
     norms: dict[str, float] = field(default_factory=dict)
     delta: float | None = None
 
-    def finish(self, content: RecordDict, state: RecordDict) -> None:
+    def finish(self, content: RecordDict, state: Records) -> None:
         """Add the measurements to a reply's ``content``, and write the node's ``state``. Call it once the reply is certain."""
         if self.norms:
             content[wire.NORM_RECORD] = ConfigRecord({**self.norms})
@@ -186,8 +194,8 @@ def compress_updates(uplink: Uplink, parts: Sequence[Part], updates: Updates, se
 
     A node's result does not depend on the other nodes. Raises `ConfigurationError` if an update is not finite.
     """
-    if uplink.is_default:
-        return [_ByGroups(update, measured=uplink.report_delta).compress(parts[0].spans[0]) for update in updates.each()]
+    if uplink.is_default and len(senders) == 1:  # the same bytes, without torch and without holding the whole update
+        return [_ByGroups(updates, measured=uplink.report_delta).compress(parts[0].spans[0])]
     compressed = [Compressed() for _ in senders]
     if uplink.load_memory is not None:
         layout = updates.moved.layout

@@ -11,7 +11,7 @@ from flwr.app import ArrayRecord, Message, RecordDict
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.clients.state.node_vector import NodeVector
-from flwr_robustcomp.clients.uplink import Compressed, Memory
+from flwr_robustcomp.clients.uplink import Compressed, Memory, Records
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import Part
@@ -127,7 +127,7 @@ class KeptEstimate(Memory):
             elif self.last is not None:
                 x[local_span] += (1 - a) * (g[local_span] - self.last[index][local_span])
 
-    def keep(self, compressed: Compressed, content: RecordDict, state: RecordDict) -> None:
+    def keep(self, compressed: Compressed, content: RecordDict, state: Records) -> None:
         """Store the EF21 estimate and the compressed update in ``state``; put the estimate's hash in the reply."""
         content[ESTIMATE] = self.name.record()
         for vector, parts in ((KEPT, self.parts), (FORMED, self.formed)):

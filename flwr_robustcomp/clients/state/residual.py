@@ -14,7 +14,7 @@ from flwr.app import RecordDict
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.state.node_vector import NodeVector
-from flwr_robustcomp.clients.uplink import Compressed, Memory
+from flwr_robustcomp.clients.uplink import Compressed, Memory, Records
 from flwr_robustcomp.compressors import Arraywise, Compressor, Identity
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.ops.norms import array_norm
@@ -68,7 +68,7 @@ class Residual(Memory):
             error.add_(self._held)
         self._held = None
 
-    def keep(self, compressed: Compressed, content: RecordDict, state: RecordDict) -> None:
+    def keep(self, compressed: Compressed, content: RecordDict, state: Records) -> None:
         """Store the new residual."""
         state[RESIDUAL.record] = RESIDUAL.record_of(compressed.errors)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import cast
 
@@ -32,7 +32,7 @@ from flwr_robustcomp.clients.mods.momentum import MOMENTUM
 from flwr_robustcomp.clients.moved import Moved, is_non_zero
 from flwr_robustcomp.clients.node import clipping_norm, is_training, round_of
 from flwr_robustcomp.clients.state.training import is_inherited, note_run
-from flwr_robustcomp.clients.uplink import Compressed, Sender, Uplink, compress_updates
+from flwr_robustcomp.clients.uplink import Compressed, Records, Sender, Uplink, compress_updates
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import BAND, Values, as_numpy, as_view
@@ -99,7 +99,7 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
         return None
     uplink = mods.compression.uplink(messages[0])
     compressed: list[Compressed] = []
-    states: list[RecordDict] = []
+    states: list[Records] = []
     size = min(len(messages), max(1, _CHUNK_ENTRIES // layout.dim))
     buffer = torch.empty(size, layout.dim, dtype=layout.working_dtype, device="cpu")  # reused, so that it stays in the cache
     for start in range(0, len(messages), size):
@@ -113,6 +113,7 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
             return None
     nodes = zip(messages, contexts, compressed, states, arrived, strict=True)
     replies = [_reply(setup, mods, *node) for node in nodes]
+    _pass_outer_mods(setup, mods, messages[0], replies, contexts)
     # Store state last: a failed batch is retried node by node, and no update may count twice.
     for context, kept in zip(contexts, states, strict=True):
         context.state.update(kept)
@@ -161,10 +162,10 @@ def _train(
     server_round: int,
     contexts: Sequence[Context],
     rows: Tensor,
-) -> list[RecordDict]:
+) -> list[Records]:
     """Write the updates of k nodes, ready to be compressed, into ``rows``, shape (k, d); return the records to store."""
     partitions = [int(context.node_config["partition-id"]) for context in contexts]
-    states: list[RecordDict] = [content_of({}) for _ in contexts]
+    states: list[Records] = [{} for _ in contexts]
     _gradients(setup, mods, model, layout, partitions, server_round, rows)
     if (privacy := mods.privacy) is not None:
         for kept, context in zip(states, contexts, strict=True):
@@ -185,10 +186,6 @@ class _Rows:
         self.moved = moved
         self._rows = rows
         self._taken = rows
-
-    def each(self) -> Iterator[_Rows]:
-        """Yield each row by itself."""
-        return (_Rows(self.moved, row[None]) for row in self._rows)
 
     def take(self, slots: Sequence[Slot], *, keep_range: bool, will_store: bool) -> Floats:
         """Return a view of the columns of some consecutive arrays. A gradient has no range to keep."""
@@ -233,7 +230,7 @@ def _reply(
     message: Message,
     context: Context,
     compressed: Compressed,
-    kept: RecordDict,
+    kept: Records,
     received: Received | None,
 ) -> Message:
     """Return a node's reply, and complete the records that are ``kept`` for its state. ``received`` is None if dense."""
@@ -249,14 +246,25 @@ def _reply(
     if received is not None:
         content[HELD] = received.acknowledgement()
         kept.update(received.kept)
-    reply = Message(content, reply_to=message)
-    if wire.release.is_asked(message.content):
-        wire.release.answer(reply.content)
-    if reads_bundles(message.content):
-        bundle_reply(reply)
-    if isinstance(mods.attack, Accomplice) and mods.attack.lies(partition, round_of(message), setup.scenario.seed):
-        mark(reply, partition)
-    return reply
+    return Message(content, reply_to=message)
+
+
+def _pass_outer_mods(
+    setup: Setup, mods: _Mods, request: Message, replies: Sequence[Message], contexts: Sequence[Context]
+) -> None:
+    """Do to the replies what happens after their compression: name the release, bundle them, and mark an accomplice's."""
+    if wire.release.is_asked(request.content):
+        for reply in replies:
+            wire.release.answer(reply.content)
+    if reads_bundles(request.content):
+        for reply in replies:
+            bundle_reply(reply)
+    if isinstance(mods.attack, Accomplice):
+        server_round = round_of(request)
+        for reply, context in zip(replies, contexts, strict=True):
+            partition = int(context.node_config["partition-id"])
+            if mods.attack.lies(partition, server_round, setup.scenario.seed):
+                mark(reply, partition)
 
 
 def _gradients(
