@@ -69,7 +69,7 @@ def distance(arrays):
 def forms_in(text):
     """Return the array types in a message, bundled ones included, and the format of its downlink header."""
     header = stored.from_text(text).get("robustcomp.downlink")
-    stypes = {stype.decode() for stype in re.findall(rb"robustcomp/[\w-]+/\d", base64.b64decode(text))}
+    stypes = {stype.decode() for stype in re.findall(rb"robustcomp/[\w+-]+/\d", base64.b64decode(text))}
     return stypes | ({f"downlink {header.get('format', 1)}"} if header else set())
 
 

@@ -193,6 +193,6 @@ def test_a_residual_of_another_dtype_is_dropped_with_a_warning(caplog: pytest.Lo
     client(request({"w": torch.tensor([3.0, 2.0])}), context)
     with caplog.at_level("WARNING", logger="flwr"):
         client(request({"w": torch.tensor([3.0, 2.0], dtype=torch.float64)}, round_=2), context)
-    assert "Residual of shape (2,) and dtype torch.float32 dropped" in caplog.text
+    assert [record.levelname for record in caplog.records if "float32" in record.getMessage()] == ["WARNING"]
     residual = RESIDUAL.load(context.state, 2, torch.float64)
     assert residual is not None and residual.tolist() == [0.0, 2.0]

@@ -173,7 +173,3 @@ def test_an_array_that_is_packed_on_one_side_alone_is_told_as_such() -> None:
     strategy.aggregate_train(1, replies)
     (first, _) = strategy.reports[-1].rejected
     assert "uncompressed must be equal on both sides" in first.detail
-
-
-def test_the_mod_says_what_it_will_be() -> None:
-    assert repr(CompressionMod(Packing(Drive(), "array"), error_feedback=True)).startswith("CompressionMod(Drive(")

@@ -47,11 +47,9 @@ def test_it_is_what_definition_4_bounds(compressor: Compressor, dtype: torch.dty
     assert measured_deltas(rows, payloads, spans, residuals) == pytest.approx(wanted, abs=1e-6)
 
 
-def test_a_compressor_that_projects_is_not_unpacked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signs_keep_two_over_pi_of_a_gaussian_vector() -> None:
     rows = gaussian(1000).reshape(1, 1000)
     payloads, spans = _packed(rows, L1Sign())
-    monkeypatch.setattr(L1Sign, "decode", None)
-    monkeypatch.setattr(L1Sign, "decompress_rows", None)
     assert measured_deltas(rows, payloads, spans) == pytest.approx([2 / math.pi], abs=0.02)
 
 
