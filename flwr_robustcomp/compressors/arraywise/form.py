@@ -110,18 +110,19 @@ class Coded:
 
     def planes_of(self, piece: Piece) -> Bitmaps:
         """Return the planes of all blocks of a piece, with zeros for those that are not quantised."""
+        bits, words = self.planes.shape
         start, stop = self.piece_offsets[piece.number : piece.number + 2].tolist()
         if stop - start == piece.size // WORD:
-            planes = self.planes[:, start:stop]
-        else:
-            planes = np.zeros((len(self.planes), piece.size // WORD), np.uint64)
-            self.copy_planes(planes, piece)
+            offsets = np.arange(8 * start, 8 * bits * words, 8 * words)
+            return self.buffer.parts(np.zeros(bits, np.int64), offsets, piece.size // 8)
+        planes = np.zeros((bits, piece.size // WORD), np.uint64)
+        self.copy_planes(planes, piece)
         return Bitmaps([*planes.view(np.uint8)])
 
     @functools.cached_property
-    def plane_bytes(self) -> npt.NDArray[np.uint8]:
+    def buffer(self) -> Bitmaps:
         """The `planes` end to end."""
-        return self.planes.reshape(-1).view(np.uint8)
+        return Bitmaps([self.planes.reshape(-1).view(np.uint8)])
 
     def copy_planes(self, out: Planes, piece: Piece) -> None:
         """Copy the bitmaps of the quantised blocks of a piece to their places in ``out``, shape (bits, the piece's words)."""

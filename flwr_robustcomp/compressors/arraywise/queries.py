@@ -151,7 +151,7 @@ class Stack:
         self.vectors = vectors
         self.scales = np.array([vector.scales for vector in vectors])  # (m, blocks)
         self._offsets = form.blocks.piece_offsets(np.array([vector.sent for vector in vectors]))  # (m, pieces + 1)
-        self._buffers = Bitmaps([vector.plane_bytes for vector in vectors])
+        self._buffers = Bitmaps.joined([vector.buffer for vector in vectors])
         self._plane_starts = 8 * self._offsets[:, -1:] * np.arange(form.bits)  # (m, bits)
         self._unquantised = [i for i, vector in enumerate(vectors) if vector.exact]
 
@@ -185,7 +185,7 @@ class Stack:
             filled = np.zeros((with_gaps.size, bits, piece.size // WORD), np.uint64)
             for room, row in zip(filled, rows[with_gaps].tolist(), strict=True):
                 self.vectors[row].copy_planes(room, piece)
-            buffers = buffers.with_buffer(filled.reshape(-1).view(np.uint8))
+            buffers = Bitmaps.joined([buffers, Bitmaps([filled.reshape(-1).view(np.uint8)])])
             owners[with_gaps] = len(self)
             offsets[with_gaps] = size * np.arange(with_gaps.size * bits).reshape(-1, bits)
         bitmaps = buffers.parts(owners.ravel(), offsets.ravel(), size)

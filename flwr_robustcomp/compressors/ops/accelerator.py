@@ -61,13 +61,16 @@ def _kernel_for(name: str, x: Floats) -> Kernel:
 
 def _pointers(bitmaps: Bitmaps) -> npt.NDArray[np.uintp]:
     """Return the address of each bitmap. The table lives as long as they do."""
-    if "pointers" not in bitmaps.notes:
-        if bitmaps.source is None:
+    pointers: npt.NDArray[np.uintp] | None = bitmaps.notes.get("pointers")
+    if pointers is None:
+        if bitmaps.members:
+            pointers = np.concatenate([*map(_pointers, bitmaps.members)])
+        elif bitmaps.source is None:
             pointers = np.array([*map(address, bitmaps.buffers)], np.uintp)
         else:
             pointers = _pointers(bitmaps.source)[bitmaps.owners] + bitmaps.offsets.view(np.uintp)
         bitmaps.notes["pointers"] = pointers
-    return cast("npt.NDArray[np.uintp]", bitmaps.notes["pointers"])
+    return pointers
 
 
 # -- rotation and folding ------------------------------------------------------------------------------------------------------

@@ -24,12 +24,15 @@ class Bitmaps:
         The whole buffers, if these bitmaps are `parts` of them.
     owners, offsets : numpy.ndarray, shape (k,)
         If there is a ``source``, the index of each bitmap's buffer, and the byte at which it begins there.
+    members : sequence of Bitmaps
+        Those that were `joined`, if any.
     notes : dict
         The accelerator's cache.
     """
 
     owners: Integers
     offsets: Integers
+    members: Sequence[Bitmaps] = ()
 
     def __init__(self, buffers: Sequence[Array]) -> None:
         self.buffers = buffers
@@ -43,14 +46,17 @@ class Bitmaps:
         """Return views of some byte strings."""
         return cls([np.frombuffer(body, np.uint8) for body in bodies])
 
-    def with_buffer(self, buffer: Array) -> Bitmaps:
-        """Return the whole buffers, and one more after them."""
-        return Bitmaps([*self.buffers, buffer])
+    @classmethod
+    def joined(cls, members: Sequence[Bitmaps]) -> Bitmaps:
+        """Return the whole buffers of several, in order, of which to take `parts`."""
+        joined = cls([buffer for member in members for buffer in member.buffers])
+        joined.members = members
+        return joined
 
     def parts(self, owners: Integers, offsets: Integers, size: int) -> Bitmaps:
         """Return the bitmaps of a ``size`` that begin at these ``offsets`` in the buffers at the indices ``owners``."""
         parts = Bitmaps(self.buffers)
-        parts.source = self.source or self
+        parts.source = self if self.source is None else self.source
         parts.owners = owners
         parts.offsets = offsets
         parts.size = size
