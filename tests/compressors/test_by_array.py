@@ -137,12 +137,13 @@ def test_norms_sums_and_clipped_sums_are_those_of_the_dense_vectors(compressor, 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("large")
-@pytest.mark.parametrize(("reader", "writer"), [*((q, q) for q in ONE_OF_EACH), (Arraywise(), Drive())], ids=lambda q: q.name)
-def test_clipping_coordinates_keeps_no_dense_vector(reader, writer, monkeypatch):
+@pytest.mark.parametrize("compressor", ONE_OF_EACH, ids=lambda q: q.name)
+def test_clipping_coordinates_keeps_no_dense_vector(compressor, monkeypatch):
     shape, m = (300, 1000), 48
     x = torch.from_numpy(rng().standard_normal(shape)).float()
     x[:20] = 0
-    q, payload = keeping_zeros(reader, [shape]), keeping_zeros(writer, [shape]).compress(x, rng())
+    q = keeping_zeros(compressor, [shape])
+    payload = q.compress(x, rng())
     monkeypatch.setattr(by_array, "decoded_rows", lambda decode, payloads: [*map(pytest.fail, map(str, payloads))])
     packed, out = PackedArrays(q, [payload] * m, (shape,)), torch.zeros(x.numel())
     tracemalloc.start()

@@ -26,7 +26,7 @@ Mask = npt.NDArray[np.bool_]
 
 def is_numpy(x: Array) -> bool:
     """Whether an array, or anything else that has a ``device``, is NumPy's, which names its only device by a string."""
-    return type(x.device) is str
+    return type(getattr(x, "device", "cpu")) is str  # a scalar of NumPy 2.0 has none
 
 
 def namespace(x: Array) -> Any:

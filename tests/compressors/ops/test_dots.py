@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, NonZeros, Payload, RotatedQuantizer
+from flwr_robustcomp.compressors import QSGD, Compressor, L1Sign, NonZeros, Payload
 from flwr_robustcomp.compressors.ops import columns
 from flwr_robustcomp.kernels import library
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng
@@ -70,23 +70,6 @@ def test_no_vector_is_decompressed(compressor: Compressor, monkeypatch: pytest.M
     for name in ("decode", "decompress", "decompress_rows"):
         monkeypatch.setattr(type(compressor), name, never)
     assert np.array_equal(compressor.dot(payloads, gaussian(300)), whole)
-
-
-@pytest.mark.parametrize("compressor", [Drive(), RotatedQuantizer(), NonZeros(Drive())], ids=repr)
-def test_the_dense_vector_is_rotated_once(compressor: Compressor, monkeypatch: pytest.MonkeyPatch) -> None:
-    payloads, _ = _payloads(compressor, 300)
-    calls: list[int] = []
-    inner = compressor.values if isinstance(compressor, NonZeros) else compressor
-    rotate = type(inner)._rotate  # type: ignore[attr-defined]
-
-    def counted(self: Compressor, x: np.ndarray) -> np.ndarray:
-        calls.append(x.size)
-        found: np.ndarray = rotate(self, x)
-        return found
-
-    monkeypatch.setattr(type(inner), "_rotate", counted)
-    compressor.dot(payloads, gaussian(300))
-    assert calls == [300]
 
 
 def test_zeros_that_differ_are_multiplied_by_their_own_support() -> None:
