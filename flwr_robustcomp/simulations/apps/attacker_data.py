@@ -13,10 +13,10 @@ from flwr.app import ArrayRecord, Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.metric_names import better_of
 from flwr_robustcomp.clients.attacks.base import with_copied_state
 from flwr_robustcomp.clients.attacks.gradients import collected_gradients, gradients_by_name
 from flwr_robustcomp.clients.node import partition_of
-from flwr_robustcomp.simulations.apps.metric import better_of
 from flwr_robustcomp.simulations.attacks.base import AttackerData, Model
 from flwr_robustcomp.simulations.scenario.attacker_data import loss_of
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp

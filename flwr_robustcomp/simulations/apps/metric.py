@@ -8,12 +8,12 @@ from typing import Any
 
 from flwr.app import RecordDict
 
-from flwr_robustcomp._internal.metric_names import better_of, kind_of, numbers_in
+from flwr_robustcomp._internal import metric_names
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.observers.records.sites import Evaluation
 from flwr_robustcomp.strategies.report import listed
 
-__all__ = ["better_of", "choose_metric", "mean_metrics", "node_evaluation"]
+__all__ = ["choose_metric", "mean_metrics", "node_evaluation"]
 
 _OLD_API_METRICS = "evaluateres.metrics"
 """The ConfigRecord in which Flower's old API sends the metrics of an evaluation, other than its loss."""
@@ -38,13 +38,13 @@ def choose_metric(reported: Mapping[str, float | None], wanted: str = "") -> dic
     direction = {":min": "lower", ":max": "higher"}.get(wanted[-4:])
     name = wanted[:-4] if direction else wanted
     named = [key for key in reported if name in ("", key, key.partition(".")[2])]
-    ranks = {key: (key.startswith("train."), kind_of(key), not key.startswith("server.")) for key in named}
+    ranks = {key: (key.startswith("train."), metric_names.kind_of(key), not key.startswith("server.")) for key in named}
     best = [key for key, rank in ranks.items() if rank == min(ranks.values())]
     if len(best) != 1:
         got = repr(name) if name else "none, and the choice is ambiguous: give --metric"
         raise ConfigurationError(f"metric must be one of {listed(best or list(reported))}, got {got}")
-    key, kind = best[0], kind_of(best[0])
-    better = direction or better_of(key)
+    key, kind = best[0], metric_names.kind_of(best[0])
+    better = direction or metric_names.better_of(key)
     if better is None:
         raise ConfigurationError(f"metric must say which way is better, as {key}:max or {key}:min, got {wanted or key!r}")
     # Reports show a metric that is labelled "accuracy" in percent.
@@ -58,7 +58,7 @@ def mean_metrics(replies: Sequence[Mapping[str, Any]], weight_key: str, wanted: 
     The result holds the metrics whose names show which way is better, and the ``wanted`` one of `choose_metric`.
     """
     main = wanted.removesuffix(":max").removesuffix(":min").removeprefix("train.")
-    names = {name for metrics in replies for name in metrics if name == main or better_of(name)}
+    names = {name for metrics in replies for name in metrics if name == main or metric_names.better_of(name)}
     means = {}
     for name in sorted(names):
         pairs = [
@@ -77,6 +77,6 @@ def node_evaluation(content: RecordDict, weight_key: str, main: str) -> Evaluati
     reported: dict[str, float] = {}
     records: list[Mapping[str, Any]] = [content.config_records.get(_OLD_API_METRICS, {}), *content.metric_records.values()]
     for record in records:
-        reported |= {name: value for name, value in numbers_in(record).items() if math.isfinite(value)}
-    names = [name for name in reported if (name == main or better_of(name)) and not name.startswith("robustcomp")]
+        reported |= {name: value for name, value in metric_names.numbers_in(record).items() if math.isfinite(value)}
+    names = [name for name in reported if (name == main or metric_names.better_of(name)) and not name.startswith("robustcomp")]
     return Evaluation(reported.get(weight_key, 1.0), {name: reported[name] for name in names})

@@ -9,10 +9,10 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Literal
 
+from flwr_robustcomp._internal.metric_names import better_of
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.observers.records.findings import findings_in
 from flwr_robustcomp.observers.records.traffic import volume
-from flwr_robustcomp.simulations.apps.metric import better_of
 from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.filtering import filtered
 from flwr_robustcomp.simulations.report.gap import Gap, Metric

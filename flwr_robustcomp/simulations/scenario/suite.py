@@ -26,13 +26,19 @@ from flwr_robustcomp.clients.mods.configured import TABLE
 from flwr_robustcomp.component import Component, flatten, one_line
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.simulations.scenario import Scenario, load_toml
 from flwr_robustcomp.simulations.scenario.baselines import own_parts, runs_alone
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.simulations.scenario.reach import check_reach
-from flwr_robustcomp.simulations.scenario.scenario import check_keys, default_transport, names_the_default, without_table
+from flwr_robustcomp.simulations.scenario.scenario import (
+    Scenario,
+    check_keys,
+    default_transport,
+    load_toml,
+    names_the_default,
+    without_table,
+)
 from flwr_robustcomp.simulations.scenario.swept import checked_sweep, shown, takes, with_value
 from flwr_robustcomp.simulations.scenario.unused import unused_settings
 from flwr_robustcomp.strategies.registry import OWN_COMPRESSOR
