@@ -24,6 +24,7 @@ _LIBRARIES = ("flwr", "flwr-datasets", "numpy", "scikit-learn", "torch")
 """The distributions with which the built-in problems and rules compute."""
 
 _distributions = functools.cache(importlib.metadata.packages_distributions)
+_version_of = functools.cache(version_of)
 
 
 def package_digests(imported: Collection[str]) -> dict[str, str]:
@@ -31,7 +32,7 @@ def package_digests(imported: Collection[str]) -> dict[str, str]:
     libraries = set(_LIBRARIES)
     for package in set(imported) - {"flwr_robustcomp", *_LIBRARIES, *sys.stdlib_module_names}:
         libraries.update(_distributions().get(package, ()))
-    versions = {f"the package {name}": str(version_of(name)) for name in sorted(libraries)}
+    versions = {f"the package {name}": str(_version_of(name)) for name in sorted(libraries)}
     return {PACKAGE: f"{__version__}:{_source_digest(_ROOT)}", **versions}
 
 

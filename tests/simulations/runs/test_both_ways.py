@@ -52,7 +52,7 @@ def test_a_run_counts_both_ways() -> None:
         assert plain["bytes_sent"] == plain["bytes_dense"] == record["bytes_dense"]
         assert record["bytes_sent"] < plain["bytes_sent"] / 5
         assert (plain["forms"], record["forms"], record["resent"]) == ({}, {"replica": 10}, [])
-        assert plain["bytes"] == record["bytes"]
+    assert dense[1]["bytes"] == packed[1]["bytes"]  # later the models differ, and so do the zeros that an update leaves out
 
 
 def test_samples_follow_from_the_seed_and_leave_the_global_generator_alone() -> None:

@@ -216,15 +216,15 @@ def test_a_run_starts_again_after_an_edit_of_a_rule_of_this_package(monkeypatch)
     assert ran(PLAIN) == []
     install("other-rules", b"a = 2\n", b"")
     assert [ran(PLAIN), ran(PLAIN)] == [[PLAIN], []]
-    monkeypatch.setattr(packages, "version_of", lambda name: "99.0")
+    monkeypatch.setattr(packages, "_version_of", lambda name: "99.0")
     assert ran(PLAIN) == [PLAIN]
 
 
 def test_a_run_starts_again_after_an_upgrade_of_a_library_that_its_code_imports(monkeypatch):
     Path("reused_rule.py").write_text(f"import rich\n{RULE}")
     ran(PLAIN, OWN)
-    installed = packages.version_of
-    monkeypatch.setattr(packages, "version_of", lambda name: "99.0" if name == "rich" else installed(name))
+    installed = packages._version_of
+    monkeypatch.setattr(packages, "_version_of", lambda name: "99.0" if name == "rich" else installed(name))
     assert ran(PLAIN, OWN) == [OWN]
 
 
