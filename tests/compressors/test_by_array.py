@@ -137,7 +137,7 @@ def test_norms_sums_and_clipped_sums_are_those_of_the_dense_vectors(compressor, 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("large")
-@pytest.mark.parametrize("compressor", ONE_OF_EACH, ids=lambda q: q.name)
+@pytest.mark.parametrize("compressor", [*ONE_OF_EACH, Arraywise()], ids=lambda q: q.name)
 def test_clipping_coordinates_keeps_no_dense_vector(compressor, monkeypatch):
     shape, m = (300, 1000), 48
     x = torch.from_numpy(rng().standard_normal(shape)).float()
