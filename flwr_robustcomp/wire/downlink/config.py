@@ -142,12 +142,12 @@ def default_downlink(exact: bool = False, initial_arrays: bool | str = False, bi
 
 
 def replica_downlink(bits: int = 0, lag: float = 0.6, keep: int = 0, resends: int = 1) -> Downlink:
-    """Return the same downlink at one bit, with the settings of its replica, the model copy that each node keeps.
+    """Return the same downlink, with the settings of its replica, the model copy that each node keeps.
 
     Parameters
     ----------
     bits : int
-        Bits per coordinate of a change: 1, 2, 3 or 4. With 0 or 1, each round chooses between 1 and 2 by ``lag``.
+        Bits per coordinate of a change: 1, 2, 3 or 4; 0 for the default of 2.
     lag : float
         Bound on the replica's distance from the model, relative to the largest norm of the last ten steps.
     keep : int
@@ -155,7 +155,7 @@ def replica_downlink(bits: int = 0, lag: float = 0.6, keep: int = 0, resends: in
     resends : int
         Maximum number of resends per round to a node that could not decode the model.
     """
-    return Downlink(bits or 1, lag=lag, keep=keep or None, resends=resends)
+    return Downlink(bits or Downlink.bits, lag=lag, keep=keep or None, resends=resends)
 
 
 def dense_model() -> None:

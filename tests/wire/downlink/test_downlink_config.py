@@ -37,8 +37,8 @@ def test_what_cannot_work_is_one_line(given: dict[str, Any], said: str) -> None:
     [
         ({"name": "auto"}, Downlink()),
         ({"name": "auto", "bits": 3, "exact": True}, Downlink(3, exact=True)),
-        ({"name": "replica"}, Downlink(1)),
-        ({"name": "replica", "bits": 2, "keep": 3, "lag": 0.5}, Downlink(2, lag=0.5, keep=3)),
+        ({"name": "replica"}, Downlink()),
+        ({"name": "replica", "bits": 1, "keep": 3, "lag": 0.5}, Downlink(1, lag=0.5, keep=3)),
         ({"name": "dense"}, None),
     ],
 )
