@@ -27,7 +27,6 @@ __all__ = [
     "Walk",
     "bounds_of",
     "chain",
-    "chain_as_left",
     "chain_rows",
     "check_trim",
     "fitted",
@@ -182,37 +181,6 @@ def chain_rows(filters: Sequence[Filter], vectors: Vectors) -> Matrix:
     filter receives too few vectors.
     """
     return walk(filters, vectors, [False] * len(filters)).rows
-
-
-def chain_as_left(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> tuple[Matrix, list[Filter]]:
-    """Apply filters in sequence. A filter given too few vectors may lower its ``trim``, the number assumed Byzantine.
-
-    Parameters
-    ----------
-    yielding : sequence of bool
-        For each filter, whether it may lower its trim. If even trim 0 needs more vectors, it passes its input through.
-
-    Returns
-    -------
-    (numpy.ndarray, shape (k, m), float64, list of Filter)
-        The output coefficients, and the filters with each lowered trim replaced by the count that was used.
-
-    Raises
-    ------
-    ConfigurationError
-        If a filter that may not lower its trim receives too few vectors.
-
-    Examples
-    --------
-    >>> import numpy as np
-    >>> from flwr_robustcomp.filters import Length, Spectral, Vectors
-    >>> from flwr_robustcomp.filters.base import chain_as_left
-    >>> vectors = Vectors.of_gram(np.diag([1.0] * 4 + [1e6] * 3))
-    >>> [step.trim for step in chain_as_left([Length(2), Spectral(2)], vectors, [True, True])[1]]
-    [2, 1]
-    """
-    result = walk(filters, vectors, yielding)
-    return result.rows, result.filters
 
 
 @dataclass(frozen=True)

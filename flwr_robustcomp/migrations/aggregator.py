@@ -186,7 +186,7 @@ def _records(states: Mapping[str, Any], stages: Sequence[Any]) -> RecordDict:
         kind = name if stage is None else _inherited_state(stage)
         if kind is None:
             records[users_stages[name].record] = _record(users_stages[name].save(state))
-        elif state and name not in (*SUCCESSORS, "filters"):
+        elif state and name not in (*SUCCESSORS, "filters", "sketch"):
             record = _record_name(name) if stage is None else stage.record
             arrays = _ARRAYS.get(kind, dict)(state)
             if arrays:

@@ -31,7 +31,9 @@ DROPPED = {
         "the same in every Aggregator"
     ),
     r"\._chain\.former_(stages|leniency)": "today's stages take the place of the former ones",
-    r"\._(chain|strategy)\._?unchanged_stages": "only whether one of them clips norms still counts",
+    r"\._(chain|strategy)\._?unchanged_stages\.\d+\.\w+": "only whether one of them clips norms still counts",
+    r".*\._states\.filters": "the nodes' agreement, which only the filter opposition read",
+    r".*\._states\.sketch": "always empty",
     r"\._(chain|strategy)\._?stage_changes": "already applied to the stages",
     r"\._strategy\.(fraction_\w+|min_\w+|\w+_key|\w+_aggr_fn|_server|ledger|reports|_connected)": "it had no Flower run",
     r"\._strategy\.(radius|root|memory|step|roster)": "the same in every Aggregator",

@@ -29,7 +29,6 @@ from flwr_robustcomp.strategies.defence.survivors import Survivors
 
 __all__ = [
     "Arrays",
-    "Notice",
     "Stage",
     "StepCorrection",
     "SteppedModel",

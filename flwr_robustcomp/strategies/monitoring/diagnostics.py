@@ -19,7 +19,7 @@ from flwr_robustcomp.strategies.monitoring.advice import USE_DEFAULTS, Remedies
 from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
 from flwr_robustcomp.strategies.monitoring.drops import Drops, weigh_drops
 from flwr_robustcomp.strategies.monitoring.incident import Incident
-from flwr_robustcomp.strategies.monitoring.steps import StepWatch, good_by_steps
+from flwr_robustcomp.strategies.monitoring.steps import good_by_steps
 from flwr_robustcomp.strategies.monitoring.symptom_tracker import SymptomTracker, times
 from flwr_robustcomp.strategies.monitoring.symptoms import FAR_OUT, Evidence
 from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport
@@ -27,7 +27,6 @@ from flwr_robustcomp.strategies.round_plan import RoundPlan
 
 __all__ = [
     "NodeWatch",
-    "StepWatch",
     "WayBack",
     "common_fault",
     "uncovered_warning",

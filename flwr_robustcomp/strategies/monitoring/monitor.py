@@ -7,9 +7,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from flwr.app import ArrayRecord
+from torch import Tensor
+
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.measurements import Measurements
+from flwr_robustcomp.strategies.defence.update import Update
 from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
 from flwr_robustcomp.strategies.monitoring.incident import Incident
 from flwr_robustcomp.strategies.monitoring.moves import measure_moves
@@ -80,6 +84,14 @@ class Monitor:
     def note_moves(self, round_: Round, norms: Mapping[int, float], weights: Sequence[float]) -> None:
         """Measure how far each of a round's updates pulls the step, in which they have these ``weights``."""
         self.evidence.moves = measure_moves(round_, norms, weights, followed=self.changes.directions)
+
+    def note_gain(self, step_norm: float, aggregate_norm: float | None) -> None:
+        """Keep how far an optimiser has lengthened the aggregate, whose norm is None if none has acted on it."""
+        self.steps.note_gain(step_norm, aggregate_norm)
+
+    def compare_variances(self, updates: Sequence[Update], model: Mapping[str, Tensor], new: ArrayRecord | None) -> None:
+        """Compare the nodes' running variances with each other, and with those of the last and the ``new`` model."""
+        self.evidence.compare_variances(updates, model, new)
 
     def judge(self, report: RoundReport, validated: ValidatedReplies) -> RoundReport:
         """Return the report with its findings, warnings and alarm, and begin the next round's evidence."""

@@ -13,7 +13,7 @@ __all__ = ["StepWatch", "good_by_steps", "growing"]
 _REMEMBERED = 10
 _TIMES = 1000.0
 
-_GROWTH = 1.25
+_DIVERGING = 1.25
 """A model that diverges is spoilt before the alarm: no round counts as good since its steps began to grow by this factor."""
 
 
@@ -62,7 +62,7 @@ def growing(norms: Iterable[float]) -> int:
     """Count the last steps that were each much longer than the one before."""
     count = 0
     for later, earlier in pairwise(reversed(list(norms))):
-        if not later > _GROWTH * earlier:
+        if not later > _DIVERGING * earlier:
             break
         count += 1
     return count

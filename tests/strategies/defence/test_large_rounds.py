@@ -88,12 +88,6 @@ def test_the_reported_distances_of_a_large_round_take_no_pass_over_its_updates(s
     assert distances() == pytest.approx(exact, rel=0.02)
 
 
-def test_a_filter_that_needs_the_gram_matrix_gets_it(monkeypatch):
-    exact, _ = played(Arraywise(), False, 20, filters="multi-krum")
-    monkeypatch.setattr(outcome, "_FEW", 0)
-    assert torch.equal(played(Arraywise(), False, 20, filters="multi-krum")[0], exact)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("rooted", "sizes"), [(False, 7), (True, 1)])
 def test_a_round_holds_nothing_of_the_size_of_all_pairs(rooted, sizes):

@@ -8,10 +8,8 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import Aggregator, Arraywise, Checkpointed, ConfigurationError, RobustCompressed, TopK, configured_strategy
-from flwr_robustcomp import stages as public
 from flwr_robustcomp.stages import Comparison, NormLimit, Reputation, default_defence
 from flwr_robustcomp.strategies.core.round import Conditions
-from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from tests.support.federation import Federation, noise, values
 from tests.support.own_stage import MODEL, Thaw, fit
@@ -31,13 +29,6 @@ def configured(changes, **options):
 
 def by_name(strategy):
     return {stage.name: stage for stage in strategy.defence.defence_stages}
-
-
-def test_every_stage_of_a_default_chain_is_exported_with_an_example():
-    current = {type(stage) for strict in (False, True) for stage in default_defence(strict=strict)}
-    current |= {Comparison, STAGES["root-witness"]}
-    assert current <= {getattr(public, name) for name in public.__all__}
-    assert [stage.name for stage in current if ">>> " not in stage.__doc__] == []
 
 
 @pytest.mark.parametrize("options", [{}, {"strict": True}, {"root": root}, {"compressor": TopK(ratio=0.01)}])

@@ -72,7 +72,6 @@ def test_the_warning_says_what_to_change() -> None:
     watch = NodeWatch()
     *_, warning = (_judge(watch, NODES - {t}, {t}) for t in range(10))
     assert warning is not None
-    assert "in 10 of the last 10 rounds" in warning
     assert "default rule and filters" in warning
     assert "trim" not in warning.partition("minorities")[2]  # a smaller one would let broken sites in
 

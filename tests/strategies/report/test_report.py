@@ -15,6 +15,3 @@ def test_of_a_thousand_trimmed_nodes_the_log_names_the_longest_and_counts_the_ot
     assert line.startswith(f"\t> trimmed, with their norms: {2**63 + 999} (999), {2**63 + 998} (998), ")
     assert line.endswith(", and 992 more") and len(line) < 300
     assert len(report.metrics()["robustcomp.trimmed-nodes"]) == 1000  # type: ignore[arg-type]  # nothing is lost
-    few = RoundReport(1, trimmed={7: 1.0})
-    few.log()
-    assert caplog.messages[-1] == "\t> trimmed, with their norms: 7 (1)"

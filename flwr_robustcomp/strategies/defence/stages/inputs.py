@@ -241,8 +241,8 @@ class InputScreen(Stage):
             return _State()
         m = max(1, np.size(state.get("nodes")) // 8)
         columns = np.size(state.get("profiles")) // m
-        arrays = np.size(state.get("arrays"))
-        self.finite(state, looked=(), arrays=(arrays,), nodes=(m, 8), profiles=(m, columns), suspicions=(m, 6))
+        watched = np.size(state.get("arrays"))
+        self.finite(state, looked=(), arrays=(watched,), nodes=(m, 8), profiles=(m, columns), suspicions=(m, 6))
         nodes = ids_from_bytes(state["nodes"])
         profiles = dict(zip(nodes, state["profiles"], strict=True))
         suspicions = {

@@ -306,8 +306,8 @@ class Response(Stage):
         """Load and validate the state from a checkpoint; return None if there is none."""
         if not arrays:
             return None
-        m = np.size(arrays.get("replies"))
-        n = np.size(arrays.get("places"))
+        m = np.size(arrays.get("replies", ()))
+        n = np.size(arrays.get("places", ()))
         shapes: dict[str, tuple[int, ...]] = dict.fromkeys(("replies", "debts", "norms", "responses"), (m,))
         shapes |= {"nodes": (m, 8), "updates": (m, n), "models": (m, n), "places": (n,), "scales": (n,)}
         self.finite(arrays, signed=("updates", "models", "responses"), round=(), deviation=(), **shapes)
