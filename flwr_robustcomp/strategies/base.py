@@ -592,10 +592,6 @@ class CompressedStrategy(FedAvg):
         """
         return None
 
-    def estimate_of(self, node_id: int) -> Tensor | None:
-        """Return the server's running estimate of a node's update, as in EF21, shape (d,); None if it keeps none."""
-        return None
-
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
         """Return a log level and a message that explains why no theorem covers the run; None if there is nothing to report.
 

@@ -157,7 +157,8 @@ class ColludingGrid(PassingGrid):
         self._server, self._data = server, data if attack.needs_oracle else None
         layers: list[Any] = [] if server is None else layers_of(cast("Any", server))
         if packed := next((layer for layer in map(server_of, layers) if isinstance(layer, CompressedStrategy)), None):
-            model_of, estimate_of = model_of or packed.downlink_encoder.contents.model_of, estimate_of or packed.estimate_of
+            model_of = model_of or packed.downlink_encoder.contents.model_of
+            estimate_of = estimate_of or getattr(packed, "estimate_of", None)  # only a strategy with EF21 has it
         self._packed = packed
         self._norm_order = norm_order or self._trimming(1)[1]
         self._model_of = model_of or self._plain_model

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Beside, Matrix, Vectors
-from flwr_robustcomp.filters.base import chain_as_left
+from flwr_robustcomp.filters.base import walk
 from flwr_robustcomp.filters.weights import Weights, explained_lengths, weight_budget
 from flwr_robustcomp.simulations.attacks.base import Seen
 from flwr_robustcomp.simulations.attacks.search import Unseen, believed_trim, gram_of, row_lengths
@@ -77,7 +77,7 @@ class WeightAware(Unseen):
         vectors, filters = Vectors.of_gram(gram, beside), self.chain(seen)
         rescaled = vectors.scaled(1 / explained_lengths(vectors.norms, weights.shares))
         try:
-            rows, _ = chain_as_left(filters, rescaled, [True] * len(filters))
+            rows = walk(filters, rescaled, [True] * len(filters)).rows
         except ConfigurationError:  # the server skips such a round
             return np.zeros(seen.m)
         return weights.average(rows)[0].ravel()

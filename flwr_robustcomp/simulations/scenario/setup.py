@@ -178,7 +178,7 @@ def knowledge_of(strategy: CompressedStrategy | Decompressed, nodes: int) -> dic
         "trim": trim,
         "norm_order": norm_order,
         "model_of": strategy.downlink_encoder.contents.model_of,
-        "estimate_of": strategy.estimate_of,
+        "estimate_of": getattr(strategy, "estimate_of", None),
         "roster": getattr(strategy, "roster", None),
     }
 

@@ -45,14 +45,14 @@ class _Measuring(Gauges):
 
     def after_step(self, model: NextModel | None) -> None:
         if self._is_defended and model is not None and model.step is not None:
-            self._monitor.steps.note_gain(model.step, self._aggregate_norm)
+            self._monitor.note_gain(model.step, self._aggregate_norm)
 
     def after_round(self, replies: Replies, arrays: ArrayRecord | None) -> None:
         if not replies.validated.accepted:
             return
         if arrays is not None and replies.request.layout.app_dtypes:
             arrays = wire.to_arrays(wire.float_tensors(arrays))
-        self._monitor.evidence.compare_variances(replies.validated.accepted, replies.request.model, arrays)
+        self._monitor.compare_variances(replies.validated.accepted, replies.request.model, arrays)
 
 
 def gauges_of(monitor: Monitor, plan: RoundPlan) -> Gauges:
