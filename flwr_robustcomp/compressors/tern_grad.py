@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
-from flwr_robustcomp.compressors.coding.levels import Bitmaps, LevelForm, PackedLevels, unpacked
+from flwr_robustcomp.compressors.coding.levels import LevelForm, PackedLevels, TernaryBitmaps, unpacked
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.positions import Coding, check_coding
 from flwr_robustcomp.compressors.coding.ternary import Planes, accumulate_ternary, check_planes, non_zeros_of
@@ -284,14 +284,14 @@ class TernGrad(Compressor):
 
     def _planes(self, payload: Payload) -> Planes:
         """Return two bitmaps, marking the +1 symbols and the -1 symbols."""
-        fixed = Bitmaps()
+        fixed = TernaryBitmaps()
         if self.coding == "entropy":
             return fixed.planes(fixed.pack(unpacked(self._symbols(payload))), payload.size)
         return fixed.planes(payload.body[self._scales_size(payload.size, payload.dtype) :], payload.size)
 
     @property
     def _form(self) -> LevelForm:
-        return LevelForm(Bitmaps(), self.coding)
+        return LevelForm(TernaryBitmaps(), self.coding)
 
     def _scales_size(self, d: int, dtype: torch.dtype) -> int:
         return values_size(d, self.bucket, dtype)

@@ -180,7 +180,7 @@ def answer(content, table, state, node_config):
 
 def answer_with_folder(folder, state, round_):
     content = RecordDict({"arrays": initial_model(), "config": ConfigRecord({"server-round": round_})})
-    return answer(content, "", state, {"partition-id": 0, "robustcomp.state_folder": str(folder)})
+    return answer(content, 'compressor = "drive"', state, {"partition-id": 0, "robustcomp.state_folder": str(folder)})
 
 
 def compressor(table):

@@ -1,6 +1,7 @@
 """Every way to build a server resumes a checkpoint of a release, and ends with its model unless its defaults have changed."""
 
 import json
+import shutil
 
 import pytest
 
@@ -12,10 +13,7 @@ ROUNDING = {"rel": 1e-4, "abs": 1e-4}
 """Single precision, summed in another order."""
 
 WITH_DRIVE = ("robust-compressed", "norm-threshold", "decompressed")
-"""These have no default stages. They leave the frozen array out as 0.2.0 did, while later releases rotated it and masked it.
-
-Other runs of the releases before 0.10.0 go on with other stages or another compressor.
-"""
+"""The releases rotated their frozen array too, and masked it. So these go on with other rounding noise."""
 
 
 @pytest.fixture(scope="module", params=sample_since(V2_TRIAL))
@@ -33,11 +31,15 @@ def noted(release, name, file=""):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in entries.ENTRIES if not name.startswith("old.")])
-def test_a_checkpoint_ends_where_its_run_would_have_even_if_it_stops_again(release, name):
+def test_a_checkpoint_ends_where_its_run_would_have_even_if_it_stops_again(release, name, tmp_path):
     expected = noted(release, name, name)
+    untouched = shutil.copytree(release[0] / name, tmp_path / name)
     for rounds in (entries.STOPPED + 1, entries.ROUNDS):
         strategy = entries.build(name, entries.SMALL)
         model = entries.run(name, Checkpointed(strategy, release[0] / name), entries.SMALL, rounds)
     assert [report.round_ for report in strategy.reports if not report.skipped] == [entries.ROUNDS]
-    if release[2] in ([V2_TRIAL] if name in WITH_DRIVE else PEERS):
+    if name in WITH_DRIVE:
+        at_once = entries.run(name, Checkpointed(entries.build(name, entries.SMALL), untouched), entries.SMALL, entries.ROUNDS)
+        assert model == pytest.approx(at_once, **ROUNDING)
+    elif release[2] in PEERS:  # earlier runs go on with other stages or another compressor
         assert model == pytest.approx(expected["small"], **ROUNDING)

@@ -39,13 +39,13 @@ from flwr_robustcomp.errors import WireError
 
 __all__ = [
     "LARGEST",
-    "Bitmaps",
     "CodedLevels",
     "FixedLevels",
     "Integers",
     "LevelEntries",
     "LevelForm",
     "PackedLevels",
+    "TernaryBitmaps",
     "encode_levels",
     "unpacked",
 ]
@@ -105,7 +105,7 @@ class Integers:
 
 
 @dataclass(frozen=True)
-class Bitmaps:
+class TernaryBitmaps:
     """A fixed-width encoding of ternary levels as two bitmaps: one marks the +1 entries, the other the -1 entries."""
 
     s: int = 1

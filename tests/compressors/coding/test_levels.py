@@ -13,7 +13,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.coding.levels import Bitmaps, FixedLevels, Integers, LevelForm, unpacked
+from flwr_robustcomp.compressors.coding.levels import FixedLevels, Integers, LevelForm, TernaryBitmaps, unpacked
 from flwr_robustcomp.compressors.ops.buckets import magnitudes_of
 from flwr_robustcomp.errors import WireError
 
@@ -127,7 +127,7 @@ def test_sums_have_one_order(levels: Levels, dtype: type[np.floating], bucket: i
     assert np.allclose(out, 1 + (np.stack(vectors) * wide).sum(axis=0), rtol=1e-4, atol=1e-3)
 
 
-@pytest.mark.parametrize("fixed", [Bitmaps(), Integers(1), Integers(40), Integers(2000)], ids=repr)
+@pytest.mark.parametrize("fixed", [TernaryBitmaps(), Integers(1), Integers(40), Integers(2000)], ids=repr)
 @given(seed=st.integers(0, 2**32), d=st.integers(1, 400), spread=st.floats(0.05, 300), change=st.data())
 def test_what_is_accepted_is_the_one_encoding(
     fixed: FixedLevels, seed: int, d: int, spread: float, change: st.DataObject
@@ -164,7 +164,7 @@ def test_levels_take_three_percent_more_than_their_entropy_at_most(d: int, power
     levels = np.clip(np.rint(x * spread / x.std()), -s, s).astype(np.int16)
     _, counts = np.unique(levels, return_counts=True)
     entropy = float(-(counts * np.log2(counts / d)).sum()) / 8
-    fixed = Bitmaps() if s == 1 else Integers(s)
+    fixed = TernaryBitmaps() if s == 1 else Integers(s)
     model = 1.5 * (int(levels.max()) - int(levels.min()))
     assert len(LevelForm(fixed, "entropy").write(levels)) <= 1.03 * entropy + model + 16
 
