@@ -205,13 +205,16 @@ def has_decaying_slice(before: Values, after: Values, axis: int) -> bool:
     if (axis,) not in _line_axes(after.shape):
         return False
     starts, offsets = _line_places(after.shape, (axis,))
-    places = starts[:, None] + offsets[::4]
+    energies, decay_shares = _decay_shares(before, after, starts[:, None] + offsets[::4])
+    return bool(((decay_shares > 1 - _PURE_DECAY**2) & (energies > QUIET * energies.mean())).any())
+
+
+def _decay_shares(before: Values, after: Values, places: Integers) -> tuple[Doubles, Doubles]:
+    """Return the update's squared norm in each row of ``places``, and the share of it that only rescales these entries."""
     old = before.take(places).astype(np.float64)
     steps = after.take(places).astype(np.float64) - old
-    energies = np.vecdot(steps, steps)
-    decay_energies = np.vecdot(steps, old) ** 2 / np.vecdot(old, old)
-    only_decays = energies - decay_energies < _PURE_DECAY**2 * energies
-    return bool((only_decays & (energies > QUIET * energies.mean())).any())
+    energies = np.einsum("ij,ij->i", steps, steps)
+    return energies, np.einsum("ij,ij->i", steps, old) ** 2 / np.einsum("ij,ij->i", old, old) / energies
 
 
 def fragility(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2) -> Fragility:
@@ -408,6 +411,12 @@ def _is_average_with_idle_lines(before: Values, after: Values, axes: tuple[int, 
     decay. It is rounded, and `untouched.decaying_slices` keeps that noise out of the server's model.
     """
     starts, offsets = _line_places(after.shape, axes)
+    candidates = starts
+    for sample in (offsets[::4], offsets):  # a few entries rule out most lines, and then most arrays
+        _, decay_shares = _decay_shares(before, after, candidates[:, None] + sample)
+        candidates = candidates[~(decay_shares < 1 / 2)]
+    if not candidates.size:
+        return False
     places = starts[:, None] + offsets
     old = before.take(places).astype(np.float64)
     new = after.take(places).astype(np.float64)
