@@ -147,8 +147,8 @@ def _autocorrelations(patterns: Matrix) -> Matrix:
     """Return, for each lag, the cosine between the ``patterns`` without their first and without their last so many inputs."""
     inputs = patterns.shape[1]
     spectra = np.fft.rfft(patterns, 2 * inputs)
-    products = np.fft.irfft(np.vecdot(spectra, spectra, axis=0))[:inputs]
-    squares = np.vecdot(patterns, patterns, axis=0)
+    products = np.fft.irfft(np.vecdot(spectra.T, spectra.T))[:inputs]
+    squares = np.vecdot(patterns.T, patterns.T)
     earlier = np.cumsum(squares)[::-1]
     later = np.cumsum(squares[::-1])[::-1]
     return np.asarray(products / np.sqrt(earlier * later).clip(min=_TINY))
