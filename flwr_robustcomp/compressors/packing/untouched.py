@@ -6,6 +6,7 @@ frozen outputs of a Keras kernel, and for slices that only decay, such as the id
 
 from __future__ import annotations
 
+import string
 from typing import NamedTuple
 
 import numpy as np
@@ -93,7 +94,8 @@ def read_slices(data: bytes, shape: tuple[int, ...]) -> Padding:
 
 def inner_products(first: Doubles, second: Doubles, axis: int) -> Doubles:
     """Return the inner product of each slice of an array along an axis with the same slice of another."""
-    return np.asarray(np.einsum(first, range(first.ndim), second, range(first.ndim), [axis]))
+    axes = string.ascii_letters[: first.ndim]
+    return np.asarray(np.einsum(f"{axes},{axes}->{axes[axis]}", first, second))
 
 
 def _bands(array: Values) -> list[slice]:
