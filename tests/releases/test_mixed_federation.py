@@ -58,7 +58,7 @@ def test_a_node_that_is_too_old_is_rejected_with_both_versions_and_the_others_tr
     first_asked = 1 if table == REPLICA else 0  # the question would go into the app's config
     assert run["rejected"][first_asked:] == [[0]] * (5 - first_asked)
     assert run["server"] < 0.4
-    assert not any(run["resent"][1:])
+    assert all(nodes in ([], [0]) for nodes in run["resent"])  # it cannot read the whole model
     lines = [line for line in caplog.messages if "upgrade" in line.lower()]
     assert len(lines) == 5 - first_asked and len(set(lines)) == 1
     assert all(part in lines[0] for part in (str(run["ids"][0]), running(other).call("version"), __version__, OLDEST))
