@@ -1,4 +1,4 @@
-"""A method that a subclass may override is still called as 0.10.0 and later releases called it."""
+"""A documented method that a subclass may override is still called as 0.10.0 and later releases called it."""
 
 import itertools
 import json
@@ -12,11 +12,6 @@ from tests.releases import objects, stored, surface
 from tests.releases.conftest import PEERS
 
 HERE = Path(__file__).parent
-
-GONE = (".sparing", ".requantised", ".writer_of", ".conclude", ".handed", ".remember", ".check_shapes", "Sign.check_shape")
-"""Methods outside the manual that 0.10.0 still called. For the signs, only `check_shapes` led to `check_shape`."""
-
-GONE += ("CompressionMod.pack", "CompressionMod.for_message", "CompressionMod.generator", "CompressionMod.exact_arrays")
 
 BYPASSED = ("Arraywise.accumulate", "L1Sign.accumulate", "L1Sign.columns")
 """A rule other than the plain mean gets decoded updates once arrays are clipped, and these tests subclass the mean too."""
@@ -32,9 +27,13 @@ def released_methods(release):
             bases[path] = words
         elif kind == "call" and "." in path.partition(":")[2]:
             own.setdefault(path.rpartition(".")[0], {})[path.rpartition(".")[2]] = words
-    for path in (own.keys() | bases.keys()) - {".stages:InputWatch"}:  # the changelog has its successor
+    for path in own.keys() | bases.keys():
+        try:
+            owner = surface.resolve(path)
+        except (AttributeError, ImportError):  # test_released_surface.py notices those that are gone
+            continue
         methods = {name: words for base in reversed([path, *bases.get(path, ())]) for name, words in own.get(base, {}).items()}
-        yield from ((path, surface.resolve(path), name, words) for name, words in methods.items())
+        yield from ((path, owner, name, words) for name, words in methods.items())
 
 
 def unfit_calls(released, current):
@@ -72,10 +71,11 @@ def test_every_method_serves_its_released_overrides(peer):
 def test_the_overrides_that_the_release_called_are_still_called(kept):
     lost, seen = set(), set()
     for name, called in kept.overrides.items():
-        if set(called) - seen and name != "quantised":  # a downlink that is gone
+        if set(called) - seen and name not in ("replica", "quantised"):  # these downlinks called Drive and Eden
             lost |= set(called) - set(objects.called_overrides(objects.TABLES[name]))
             seen |= set(called)
-    assert sorted(name for name in lost if not name.endswith(GONE + BYPASSED)) == []
+    documented = {f"{owner.__name__}.{name}" for _, owner, name, _ in released_methods(kept.name)}
+    assert not " ".join(sorted(lost & documented - {*BYPASSED}))
 
 
 @pytest.mark.slow
