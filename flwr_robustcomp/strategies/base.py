@@ -276,9 +276,7 @@ class CompressedStrategy(FedAvg):
         arrivals = arrivals or Arrivals()
         history = RunHistory(on_round, policy, arrivals)
         transport = Transport(receiver, history.nodes, history.policy, downlink, arrivals)
-        self._server = Server(transport, history)
-        self.ledger = history.ledger
-        self.reports = history.reports
+        self._serve(Server(transport, history))
         transport.evaluation.weight_required = self.evaluate_metrics_aggr_fn is not median_metrics  # medians use no weights
         require(radius is None or radius > 0, "radius", radius, "positive or None")
         self._projection_radius = radius
@@ -287,6 +285,12 @@ class CompressedStrategy(FedAvg):
     def radius(self) -> float | None:
         """The option ``radius``. No round reads this attribute, so a subclass may use the name for a value of its own."""
         return self._projection_radius
+
+    def _serve(self, server: Server) -> None:
+        """Take a server. A checkpoint leaves what a method other than the constructor assigns to `state`."""
+        self._server = server
+        self.ledger = server.history.ledger
+        self.reports = server.history.reports
 
     @property
     def history(self) -> RunHistory:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from flwr.app import Array, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp.errors import in_words, printable, where
@@ -180,8 +180,8 @@ def _without_further_arrays(replies: Sequence[Message], key: str) -> list[Messag
 def incomplete(contents: Sequence[RecordDict], attackers: int) -> dict[int, str]:
     """Find the contents that lack an entry that most have, or have it in another form; return one such entry by index.
 
-    If more contents than there are ``attackers`` lack entries of one record, an honest node does. That record's entries then
-    vary by design, as with a prototype for each class, and it is not judged.
+    If more contents than there are ``attackers`` differ in one record, an honest one does. That record then varies by design,
+    and is not judged. An ArrayRecord may always leave arrays out, as a node does with the prototypes of classes that it lacks.
 
     Examples
     --------
@@ -196,9 +196,12 @@ def incomplete(contents: Sequence[RecordDict], attackers: int) -> dict[int, str]
     for key in sorted(common_to_most([content.keys() for content in contents])):
         forms = [_form_of(key, content[key]) if key in content else set() for content in contents]
         usual = common_to_most(forms)
-        of_record = {index: f"lacks {min(usual - form)}" for index, form in enumerate(forms) if usual - form}
-        if len(of_record) <= attackers:
-            lacking |= of_record
+        if sum(form != usual for form in forms) > attackers:
+            continue
+        for index, (content, form) in enumerate(zip(contents, forms, strict=True)):
+            has_fewer_arrays = isinstance(content.get(key), ArrayRecord) and form < usual
+            if usual - form and not has_fewer_arrays:
+                lacking[index] = f"lacks {min(usual - form)}"
     return lacking if 2 * len(lacking) < len(contents) else {}
 
 

@@ -255,6 +255,13 @@ def test_a_record_whose_entries_vary_by_design_makes_no_reply_incomplete() -> No
     assert list(incomplete(contents, 2)) == [0]
 
 
+def test_a_reply_may_lack_an_array_but_not_have_it_in_another_shape() -> None:
+    def content(**sizes: int) -> RecordDict:
+        return RecordDict({"prototypes": ArrayRecord({name: Array(np.zeros(size)) for name, size in sizes.items()})})
+
+    assert list(incomplete([*[content(a=4, b=4)] * 5, content(a=4), content(a=4, b=5)], 2)) == [6]
+
+
 def test_other_kinds_of_records_are_odd_too() -> None:
     contents = [RecordDict({"c": ConfigRecord({"x": 1})})] * 2 + [RecordDict({"c": ConfigRecord({"x": "1"})}), RecordDict()]
     assert odd_ones(contents[:3]) == {2: "lacks 'x' of 'c', a number"}
