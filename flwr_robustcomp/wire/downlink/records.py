@@ -180,7 +180,7 @@ def _array_of(part: Part) -> Array:
         packed = wire.zeros.attached(packed, part.untouched, wire.zeros.UNTOUCHED_FORMAT)
         return wire.zeros.attached(packed, part.zeros, wire.zeros.FORMAT)
     if isinstance(part, Rounded):
-        return wire.rounded.write(part.values.shape, dtype_name(part.values.dtype), part.rows)
+        return wire.rounded.write(part.shape, dtype_name(part.values.dtype), part.rows)
     return npy.write(stored_of(part.values))
 
 

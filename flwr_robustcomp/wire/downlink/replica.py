@@ -91,6 +91,11 @@ class Added:
     zeros: bytes | None = None
     untouched: bytes | None = None
 
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of the array."""
+        return self.payload.shape
+
     def onto(self, old: Values, room: Values) -> Values:
         """Return ``old`` plus the decompressed difference, written to the ``room``."""
         return plus(old, self._decoded(room), self.zeros, self.untouched, room)
@@ -110,6 +115,11 @@ class Replaced:
     """New values that overwrite one array of the replica; used for arrays that are small or must stay exact."""
 
     values: Values
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of the array."""
+        return self.values.shape
 
 
 @dataclass(frozen=True)
