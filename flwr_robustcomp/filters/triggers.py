@@ -37,6 +37,9 @@ _NEIGHBOURS_ALIKE = 0.12
 """In an image, the cosine of neighbouring lines exceeds that of distant inputs by this much. Digits of 8 x 8 pixels reach
 about 0.2, Fashion-MNIST 0.6, and unrelated columns of a table 0."""
 
+_STRONGEST = 3
+"""A trigger that is strong enough to hide an image's grid is among so many leading directions."""
+
 _BREAK_SHARE = 0.1
 _MOST_BREAKS = 2.5
 """This share of an image's lines may be unlike the next, and at most so many: three channels have two borders."""
@@ -116,9 +119,17 @@ def reads_images(basis: Basis) -> bool:
     In a table, a few features that only one site records look exactly like a trigger. Related columns may stand side by side
     there, or recur at a fixed distance, but the likeness breaks off between one group of them and the next. A signal is not
     told from a table of repeated measurements.
+
+    A strong trigger need not be smooth, and must not hide the grid. So each of the strongest directions may be left out.
     """
     centred = basis.directions - basis.directions.mean(axis=1, keepdims=True)
     strengths = np.linalg.norm(basis.responses, axis=1)
+    without_one = strengths * (1 - np.eye(_STRONGEST, RANK))
+    return any(_forms_grid(centred, variant) for variant in (strengths, *without_one))
+
+
+def _forms_grid(centred: Matrix, strengths: Matrix) -> bool:
+    """Whether the ``centred`` directions, shape (RANK, inputs), weighted by their ``strengths``, are a grid of any width."""
     # The root keeps the strongest direction from deciding alone: in that one, any two features with like effects are alike.
     patterns = np.sqrt(strengths)[:, None] * centred
     energies = strengths**2 @ centred**2  # (inputs,)

@@ -123,6 +123,20 @@ def test_images_are_known_whatever_their_sides_and_channels(shape):
     assert reads_images(leading_inputs(images.reshape(32, -1)))
 
 
+@pytest.mark.parametrize("strength", [1, 3, 10])
+@pytest.mark.parametrize(
+    "trigger", [np.indices((28, 28)).sum(axis=0) % 2 - 0.5, np.indices((28, 28))[0] == 3], ids=["checks", "bar"]
+)
+def test_a_rough_trigger_does_not_hide_the_images(trigger, strength):
+    rng = np.random.default_rng(0)
+    images = rng.normal(size=(32, 28, 28))
+    for axis in (1, 1, 2, 2):
+        images = sum(np.roll(images, shift, axis) for shift in (-1, 0, 1))
+    honest = images.reshape(32, -1)
+    taught = np.outer(rng.normal(size=32), trigger)
+    assert reads_images(leading_inputs(honest / np.linalg.norm(honest) + strength * taught / np.linalg.norm(taught)))
+
+
 @pytest.mark.parametrize("wave", [0, 3, 20])
 def test_no_node_gets_a_direction_erased_that_the_others_use(wave):
     sites = Sites()
