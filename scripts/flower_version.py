@@ -53,7 +53,7 @@ TOUCHES = (
     "tests/clients/test_old_mods.py",
     "tests/clients/test_unusual_replies.py",
     "tests/simulations/engines/test_in_process_grid.py",
-    "tests/strategies/downlink",
+    *(f"tests/strategies/downlink/test_{name}.py" for name in ("encoder", "encoder_state", "resends", "told")),
     "tests/strategies/replies",
     "tests/strategies/streaming",
     "tests/strategies/decompressed/test_decompressed.py",

@@ -152,7 +152,7 @@ TABLE = [
         for seed in range(300, effort(310, 330))
     ),
     *(
-        Row(generated, (seed, learns), DEFAULT, protect, OldApiRun)
+        Row(generated, (seed, learns), DRIVE, protect, OldApiRun)
         for seed, protect in in_turn(range(200, 206), [old_decompressed, old_robust])
     ),
 ]

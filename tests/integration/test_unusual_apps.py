@@ -37,7 +37,7 @@ def run(strategy, model, train=lambda arrays: [(w + 1) / 2 for w in arrays], eva
     app = ClientApp(mods=[configured_mod])
     app.train()(replying(train))
     app.evaluate()(replying(evaluate))
-    with InProcessGrid(app, 6, run_config={"robustcomp.reply": reply}) as grid:
+    with InProcessGrid(app, 6, run_config={"robustcomp.compressor": "drive", "robustcomp.reply": reply}) as grid:
         return strategy.start(grid, ArrayRecord(model), num_rounds=rounds)
 
 
