@@ -34,8 +34,9 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, WireError, printable
+from flwr_robustcomp.wire.typed_record import TypedRecord
 
-__all__ = ["Arrays", "Entry", "Json", "Place", "Records", "Tensors", "from_records", "to_records"]
+__all__ = ["Arrays", "Entry", "Fields", "Json", "Place", "Records", "Tensors", "from_records", "to_records"]
 
 S = TypeVar("S")
 
@@ -99,6 +100,21 @@ class Json(Entry):
 
     def _parsed(self, stored: Any, kind: Any) -> Any:
         return _adapter(kind).validate_json(str(stored), strict=True)
+
+
+class Fields(Place):
+    """A `TypedRecord`, as a ConfigRecord of its own."""
+
+    def write(self, records: RecordDict, value: TypedRecord, kind: Any = Any) -> None:
+        """Add the record to the ``records``."""
+        records[self.record] = value.record()
+
+    def read(self, records: RecordDict, kind: Any = Any) -> Any:
+        """Return the validated value, or None."""
+        try:
+            return kind.read(records[self.record]) if self.record in records else None
+        except WireError as error:
+            raise ConfigurationError(f"{self.record!r} must be what a checkpoint leaves: {error}") from error
 
 
 class Arrays(Place):
