@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Self
 
-from flwr.app import ConfigRecord, RecordDict
+from flwr.app import ConfigRecord
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from flwr_robustcomp.component import one_line
-from flwr_robustcomp.errors import ConfigurationError, WireError, printable
+from flwr_robustcomp.errors import WireError, printable
 from flwr_robustcomp.wire.flower.containers import config_of
 
 __all__ = ["TypedRecord"]
@@ -43,13 +43,3 @@ class TypedRecord(BaseModel):
             return cls.model_validate(dict(record.items()))
         except ValidationError as error:
             raise WireError(printable(one_line(error), 300)) from error
-
-    @classmethod
-    def in_checkpoint(cls, state: RecordDict, name: str) -> Self | None:
-        """Read a record of a checkpoint, if there is one of that name; `ConfigurationError` for a malformed one."""
-        if name not in state:
-            return None
-        try:
-            return cls.read(state[name])
-        except WireError as error:
-            raise ConfigurationError(f"{name!r} must be what a checkpoint leaves: {error}") from error

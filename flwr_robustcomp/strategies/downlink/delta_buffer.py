@@ -44,7 +44,7 @@ from flwr_robustcomp.compressors.packing.exact import (
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.kernels.library import each_array
-from flwr_robustcomp.strategies.state import Arrays
+from flwr_robustcomp.strategies.state import Arrays, Fields
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.downlink.records import (
     NOTHING,
@@ -487,7 +487,7 @@ class DeltaBuffer:
     def load(self, records: RecordDict) -> DeltaBuffer:
         """Return the buffer that `save` wrote, or an empty one without its records; `ConfigurationError` if malformed."""
         other = DeltaBuffer(self.downlink)
-        other._checksums = _Checksums.in_checkpoint(records, _CHECKSUMS) or _Checksums()
+        other._checksums = Fields(_CHECKSUMS).read(records, _Checksums) or _Checksums()
         if not any(name in records for name in (_REPLICA, _CHANGES, _VERSION)):
             return other
         try:

@@ -19,6 +19,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer, RoundedRows
+from flwr_robustcomp.strategies.state import Fields
 from flwr_robustcomp.wire.downlink import Downlink, Form, records
 from flwr_robustcomp.wire.downlink.records import HEADER, NOTHING, Header, Held, Version, array_bytes
 from flwr_robustcomp.wire.flower import LOG
@@ -124,7 +125,7 @@ class Nodes:
     def load(cls, records: RecordDict) -> Self:
         """Return the nodes that `save` wrote; `ConfigurationError` for a malformed record."""
         nodes = cls()
-        known = _NodesRecord.in_checkpoint(records, _NODES)
+        known = Fields(_NODES).read(records, _NodesRecord)
         if known is None:
             return nodes
         require(
