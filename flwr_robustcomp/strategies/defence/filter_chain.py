@@ -168,11 +168,11 @@ class Filters(Stage):
         """Return the nodes' histories, if there are any."""
         return {} if state is None else state.rows()
 
-    def load(self, arrays: Arrays) -> Memory | None:
+    def load(self, records: Arrays) -> Memory | None:
         """Load and validate the nodes' histories."""
         if self.memory is None:
             return None
-        return self.memory.with_rows({node: torch.from_numpy(row) for node, row in arrays.items()})
+        return self.memory.with_rows({node: torch.from_numpy(row) for node, row in records.items()})
 
 
 def root_filters(filters: Sequence[Filter]) -> list[str]:

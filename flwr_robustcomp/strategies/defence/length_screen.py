@@ -145,9 +145,9 @@ class LengthScreen(Stage):
             arrays |= {"nodes": ids_to_bytes(first_lengths), "lengths": [*first_lengths.values()]}
         return arrays
 
-    def load(self, arrays: Arrays) -> Any:
+    def load(self, records: Arrays) -> Any:
         """Load and validate the highest cut-off so far and the nodes' first norms."""
-        state = super().load(arrays)
+        state = super().load(records)
         first = {name: state.pop(name) for name in ("nodes", "lengths") if name in state}
         count = np.size(first.get("lengths", ()))
         self.checked(state, limit=())

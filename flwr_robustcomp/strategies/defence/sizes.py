@@ -128,9 +128,9 @@ class Sizes(Stage):
             return [Notice("equal weights", _EQUAL_WEIGHTS)]
         return ()
 
-    def load(self, arrays: Arrays) -> Any:
+    def load(self, records: Arrays) -> Any:
         """Load and validate the last example counts from a checkpoint, which stores each node id as eight bytes."""
-        state = super().load(arrays)
+        state = super().load(records)
         count = np.size(state.get("sizes"))
         return self.checked(state, nodes=(count, 8), sizes=(count,))
 

@@ -207,9 +207,9 @@ class Stage(ABC):
         """Return the stage's state as arrays by name. Override this and `load` for a state that is no such dict."""
         return dict(state or {})
 
-    def load(self, arrays: Arrays) -> Any:
-        """Return the state that `save` has turned into these arrays, or the initial state if there are none."""
-        return dict(arrays)
+    def load(self, records: Arrays) -> Any:
+        """Return the state that `save` has turned into these ``records``, or the initial state if there are none."""
+        return dict(records)
 
 
 _Test = Callable[[Collection[int]], bool]

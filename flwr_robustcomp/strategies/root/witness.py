@@ -391,9 +391,9 @@ class RootWitness(Stage):
             "renewal": state.renewal,
         }
 
-    def load(self, arrays: Arrays) -> _State:
+    def load(self, records: Arrays) -> _State:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        state = super().load(arrays)
+        state = super().load(records)
         if not state:
             return _State()
         count = np.size(state.get("nodes")) // _ID_BYTES

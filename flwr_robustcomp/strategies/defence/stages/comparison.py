@@ -239,9 +239,9 @@ class Comparison(Stage):
         }
         return arrays
 
-    def load(self, arrays: Arrays) -> _Memory:
+    def load(self, records: Arrays) -> _Memory:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        arrays = dict(arrays)
+        arrays = dict(records)
         if not arrays:
             return _Memory()
         state = _Memory(

@@ -234,9 +234,9 @@ class InputScreen(Stage):
         by_node = {"profiles": [*state.profiles.values()], "suspicions": [*state.suspicions.values()]}
         return {"looked": state.looked, "arrays": state.arrays, "nodes": ids_to_bytes(state.profiles), **by_node}
 
-    def load(self, arrays: Arrays) -> _State:
+    def load(self, records: Arrays) -> _State:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        state = super().load(arrays)
+        state = super().load(records)
         if not state:
             return _State()
         m = max(1, np.size(state.get("nodes")) // 8)

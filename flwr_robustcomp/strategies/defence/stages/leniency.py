@@ -108,9 +108,9 @@ class Leniency(Stage):
             state = {**state, "admits": np.array(float(is_lenient))}
         return survivors, state
 
-    def load(self, arrays: Arrays) -> Any:
+    def load(self, records: Arrays) -> Any:
         """Load and validate the state."""
-        state = super().load(arrays)
+        state = super().load(records)
         self.finite({name: state[name] for name in ("admits",) if name in state}, admits=())
         return state
 

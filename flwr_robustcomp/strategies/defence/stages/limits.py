@@ -87,9 +87,9 @@ class NormLimit(Stage):
         """Return at most 1, since the radius is at most an honest norm. That does not cover sizes that the operator sets."""
         return min(bound, 1.0)
 
-    def load(self, arrays: Arrays) -> Any:
+    def load(self, records: Arrays) -> Any:
         """Load and validate the last radius."""
-        return self.finite(super().load(arrays), radius=())
+        return self.finite(super().load(records), radius=())
 
 
 @dataclass(frozen=True)
@@ -151,9 +151,9 @@ class ArrayLimit(Stage):
         own_arrays = OwnArrays(frozenset(np.flatnonzero(own_norms).tolist()))
         return survivors.with_note(own_arrays), {"radii": radii}
 
-    def load(self, arrays: Arrays) -> Any:
+    def load(self, records: Arrays) -> Any:
         """Load and validate the last radii."""
-        state = super().load(arrays)
+        state = super().load(records)
         return self.finite(state, radii=(np.size(state.get("radii")),))
 
 
@@ -180,9 +180,9 @@ class ArrayClipping(Stage):
         survivors, radii = clip_arrays(survivors, radii, state.get("radii"), self)
         return survivors, {"radii": radii}
 
-    def load(self, arrays: Arrays) -> Any:
+    def load(self, records: Arrays) -> Any:
         """Load and validate the clipping radii from a checkpoint."""
-        state = super().load(arrays)
+        state = super().load(records)
         return self.checked(state, radii=(np.size(state.get("radii")),))
 
 

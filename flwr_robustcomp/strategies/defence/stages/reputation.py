@@ -152,9 +152,9 @@ class Reputation(Stage):
             return {}
         return {"nodes": ids_to_bytes(state), "scores": list(state.values())}
 
-    def load(self, arrays: Arrays) -> Mapping[int, _Scores]:
+    def load(self, records: Arrays) -> Mapping[int, _Scores]:
         """Load and validate the nodes' scores."""
-        state = super().load(arrays)
+        state = super().load(records)
         if not state:
             return {}
         count = np.size(state.get("scores")) // 2

@@ -302,8 +302,9 @@ class Response(Stage):
         pasts = state.pasts._asdict() | {"nodes": ids_to_bytes(state.pasts.nodes.tolist())}
         return {"round": state.round_, "deviation": state.deviation, **state.sample._asdict(), **pasts}
 
-    def load(self, arrays: Arrays) -> _State | None:
+    def load(self, records: Arrays) -> _State | None:
         """Load and validate the state from a checkpoint; return None if there is none."""
+        arrays = super().load(records)
         if not arrays:
             return None
         m = np.size(arrays.get("replies", ()))

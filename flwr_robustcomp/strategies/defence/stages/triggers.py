@@ -260,9 +260,9 @@ class TriggerScreen(Stage):
         arrays["scores"] = np.array([node.score for node in watch.nodes.values()], float)
         return {**arrays, "named": ids_to_bytes(state.named), "rounds": np.array([*state.named.values()], int)}
 
-    def load(self, arrays: Arrays) -> _State:
+    def load(self, records: Arrays) -> _State:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        state = super().load(arrays)
+        state = super().load(records)
         if not state:
             return _State()
         inputs = max(1, np.size(state.get("basis")) // RANK)
