@@ -37,7 +37,7 @@ _ONE_DOWNLINK = (r"\w+ \.:Downlink ", r"registry downlinks quantised ")
 _ONE_DEFENCE = (
     r"(import|registry) \.?filters (?i:groups|opposition|profile) ",
     r"\w+ \.filters:(Groups|Opposition|Profile|Beside agreement|Vectors agreement)\b",
-    r"call \.stages:(RunContext|Stage\.load) ",
+    r"call \.stages:RunContext ",
 )
 
 CHANGED = {release: (*_ONE_DOWNLINK, *_ONE_DEFENCE) for release in PEERS} | {V10: (*_SINCE_0_10, *_ONE_DOWNLINK, *_ONE_DEFENCE)}

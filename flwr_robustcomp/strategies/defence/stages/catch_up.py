@@ -190,9 +190,9 @@ class CatchUp(Stage):
             arrays |= {**state.last._asdict(), "vector": state.last.vector.dense().numpy()}
         return super().save(arrays)
 
-    def load(self, arrays: Arrays) -> _State:
+    def load(self, records: Arrays) -> _State:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        state = super().load(arrays)
+        state = super().load(records)
         if not state:
             return _State()
         first_norms = self._take_norms(state, "first"), self._take_norms(state, "second")
