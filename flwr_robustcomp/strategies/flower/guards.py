@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -18,7 +20,7 @@ from flwr_robustcomp.wire.flower.containers import records_in
 from flwr_robustcomp.wire.flower.means import CHECK
 from flwr_robustcomp.wire.npy import record_of
 
-__all__ = ["FLOWERS_MEAN", "Guard", "check_leniently", "conform", "incomplete", "odd_ones"]
+__all__ = ["FLOWERS_MEAN", "Guard", "check_leniently", "conform", "fill_in_numbers", "incomplete", "odd_ones"]
 
 FLOWERS_MEAN = FedAvg().train_metrics_aggr_fn
 """Flower's default metrics aggregation function: a mean weighted by reported example counts."""
@@ -203,6 +205,20 @@ def incomplete(contents: Sequence[RecordDict], attackers: int) -> dict[int, str]
             if usual - form and not has_fewer_arrays:
                 lacking[index] = f"lacks {min(usual - form)}"
     return lacking if 2 * len(lacking) < len(contents) else {}
+
+
+def fill_in_numbers(content: RecordDict, everyone: Sequence[RecordDict]) -> None:
+    """Give a content the median of each metric that it lacks and most have as a number, in place.
+
+    An honest site may have no value for a metric, such as an AUC on one class. That must not cost it its update.
+    """
+    for key, record in records_in(content, MetricRecord).items():
+        others = [other[key] for other in everyone if isinstance(other.get(key), MetricRecord)]
+        for name in sorted(common_to_most([other.keys() for other in others]) - record.keys()):
+            values = [other.get(name) for other in others]
+            numbers = [value for value in values if isinstance(value, int | float) and math.isfinite(value)]
+            if 2 * len(numbers) > len(everyone):
+                record[name] = statistics.median_low(numbers)
 
 
 def odd_ones(contents: Sequence[RecordDict]) -> dict[int, str]:

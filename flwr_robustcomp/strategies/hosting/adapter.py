@@ -29,7 +29,7 @@ from flwr_robustcomp.strategies.flower.builtin import (
     sampling_of,
 )
 from flwr_robustcomp.strategies.flower.dense_replies import attachments_of
-from flwr_robustcomp.strategies.flower.guards import FLOWERS_MEAN, Guard, check_leniently, conform, incomplete
+from flwr_robustcomp.strategies.flower.guards import FLOWERS_MEAN, Guard, check_leniently, conform, fill_in_numbers, incomplete
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_names_of
 from flwr_robustcomp.strategies.flower.private import is_private, leave_out
 from flwr_robustcomp.strategies.flower.reply_advice import refuse_updates, warn_of_updates
@@ -255,9 +255,13 @@ class StrategyAdapter:
         """Reject the replies that the strategy's code may fail on (`Guard`), in place. Each group may have its own form."""
         for replies in (validated.accepted, validated.without_model):
             contents = [attachments_of(update, expected.weight_key) for update in replies]
-            odd = self.guard.suspects_to_leave_out(self.method, contents)
+            odd = {}
             if self.has_own_code and not expected.personal:
-                odd |= incomplete(contents, trim)
+                for index in incomplete(contents, trim):
+                    fill_in_numbers(replies[index].message.content, contents)
+                    contents[index] = attachments_of(replies[index], expected.weight_key)
+                odd = incomplete(contents, trim)
+            odd = self.guard.suspects_to_leave_out(self.method, contents) | odd
             reasons = {replies[index].node_id: f"its records differ from most: it {how}" for index, how in odd.items()}
             validated.reject(Reason.RECORDS, {node: why for node, why in reasons.items() if not roster[node].trusted})
 

@@ -117,7 +117,12 @@ def test_a_crash_does_not_end_the_run_through_a_metrics_function_that_counts(met
     assert len(run(trim=1, fault=crash, **{f"{method}_metrics_aggr_fn": counting})[1]) == 5
 
 
-def test_an_incomplete_reply_repeats_nothing_in_place():
-    own, models, _ = run(steps_in_place, trim=1, fault=without_loss)
+def test_a_malformed_reply_repeats_nothing_in_place():
+    own, models, _ = run(steps_in_place, trim=1, fault=lambda metrics: metrics | {"loss": [1.0]})
     assert own.nested["steps"][0].item() == weights(own.arrays).item() == len(own.calls) / 2 == 4
     assert models == pytest.approx(run(steps_in_place, trim=1)[1], abs=0.02)
+
+
+def test_a_site_that_has_no_value_for_a_metric_keeps_its_weight():
+    complete = run(steps_in_place, trim=1)[1]
+    assert np.array_equal(run(steps_in_place, trim=1, fault=without_loss)[1], complete)
