@@ -33,6 +33,7 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire import offer
 from flwr_robustcomp.wire.flower import with_content
 from flwr_robustcomp.wire.flower.containers import config_of, content_of, records_in
+from flwr_robustcomp.wire.flower.size_mod import count_packed_arrays
 from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.protocol.old_api_records import SECAGG_CONFIG, SECAGG_REFUSED
 
@@ -41,6 +42,8 @@ if TYPE_CHECKING:
 
 
 __all__ = ["CompressionMod"]
+
+count_packed_arrays()  # on import, because Flower's mod sees the first message before ours does
 
 _OUR_KEYS = {RARELY_SAMPLED, offer.BITS, offer.FOLDS, offer.READS, wire.release.KEY}
 """The keys that this package's server may add to the app's config, and that the mod hides from the app."""

@@ -14,6 +14,7 @@ Where                   What it replaces                          What it guards
 `means.shortcut`        FedAvg's weighted mean                    Memory: an override that passes all replies on decodes none.
 `means.CHECK`           FedAvg's check of replies, for one call   The run: one reply with other metrics would end it.
 `allow_time_to_end`     the timeout of a ClientApp's exit         A node's state, which is lost if its upload is cut off.
+`size_mod`              the count in `arrays_size_mod`            The run: that mod raises on a packed scalar.
 `commands`              how a SuperNode begins a task             Only under `robustcomp supernode`, which exists for this.
 ======================  ========================================  ==============================================================
 

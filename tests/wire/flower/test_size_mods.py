@@ -1,8 +1,8 @@
-"""Flower's mod that counts a message's bytes can stand in front of ours, and changes nothing."""
+"""Flower's mods that count a message's bytes can stand in front of ours, and change nothing."""
 
 import numpy as np
 import pytest
-from flwr.clientapp.mod import message_size_mod
+from flwr.clientapp.mod import arrays_size_mod, message_size_mod
 from flwr.server.strategy import FedAvg as OldFedAvg
 
 from flwr_robustcomp import configured_mod, configured_strategy
@@ -33,7 +33,10 @@ def forgetful(message, context, call_next):
 
 
 def counted(message, context, call_next):
-    return message_size_mod(message, context, lambda *arguments: forgetful(*arguments, call_next))
+    def inner(message, context):
+        return arrays_size_mod(message, context, lambda *arguments: forgetful(*arguments, call_next))
+
+    return message_size_mod(message, context, inner)
 
 
 @pytest.mark.parametrize("name", TABLES)
@@ -56,6 +59,6 @@ def test_the_old_api_trains_the_same_model():
         return configured_strategy(strategy, {"robustcomp.strategy.seed": 1})
 
     usual = old_apps.run(old_apps.client_app([configured_mod]), make, rounds=3)
-    behind = old_apps.run(old_apps.client_app([message_size_mod, configured_mod]), make, rounds=3)
+    behind = old_apps.run(old_apps.client_app([message_size_mod, arrays_size_mod, configured_mod]), make, rounds=3)
     assert not np.array_equal(usual.models[0], usual.models[-1])
     np.testing.assert_allclose(behind.models, usual.models, atol=1e-4)
