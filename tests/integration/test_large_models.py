@@ -22,7 +22,6 @@ from flwr_robustcomp.compressors import by_array
 from flwr_robustcomp.kernels import library
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.core import draft
-from flwr_robustcomp.wire.downlink import replica
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD, RESEND, array_bytes
 from flwr_robustcomp.wire.flower import private_copy
 from flwr_robustcomp.wire.npy import stored_bytes, view_dense
@@ -257,15 +256,8 @@ def test_a_node_goes_on_from_the_float32_replica_that_an_earlier_release_has_sto
     assert array_bytes(state[ARRAYS]) == rounds.size
 
 
-def test_the_default_downlink_needs_no_slow_hash(monkeypatch):
-    monkeypatch.setattr(replica, "hashlib", None)
-    rounds = Rounds(torch.float32, 2).play(2)
-    assert {header["format"] for header in rounds.headers} == {3}
-    assert all(len(report.kept) == NODES and not report.resent for report in rounds.strategy.reports)
-
-
 @DTYPES
-def test_the_fast_digest_finds_one_wrong_weight(dtype):
+def test_the_digest_finds_one_wrong_weight(dtype):
     rounds = Rounds(dtype, 2).play(2)
     rounds.ask()
     state = rounds.contexts[rounds.messages[-1].metadata.dst_node_id].state

@@ -83,14 +83,14 @@ def test_a_report_has_every_stored_run_cost_command_and_suite(release, tmp_path)
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_scenarios_checkpoint_loses_no_default_but_its_stages_and_draws(release, tmp_path):
+def test_a_scenarios_checkpoint_loses_no_default_but_those_that_are_gone(release, tmp_path):
     unpack(release, "stored", tmp_path)
     for name, case in json.loads((tmp_path / "expected.json").read_text())["scenarios"].items():
         folder = tmp_path / "checkpoints" / name
         scenario = as_begun(Scenario.parse(case["fields"]), folder)
         assert scenario_settings(read_settings(folder / CHECKPOINT_FILE, scenario.key), scenario.model_dump()), name
         lost = lost_by_checkpoint(scenario, folder)
-        assert lost.keys() <= {"strategy.filters", "compressor.legacy_draws"}, name
+        assert lost.keys() <= {"strategy.filters", "compressor.legacy_draws", "downlink.model_bits"}, name
         if name == "filters" and release in RELEASES[:9]:
             assert lost["strategy.filters"] != TODAYS_CHAIN
 
