@@ -1,4 +1,4 @@
-/* The blocks of compressors/ops/hadamard.py. */
+/* The blocks of ops/hadamard.py. */
 #include "common.h"
 
 enum { MAX_BLOCK = 4096 };

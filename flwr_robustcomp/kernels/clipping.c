@@ -1,5 +1,5 @@
 /* The planes of the default compressor: writing them, decoding many vectors at a few coordinates, their products with dense
- * vectors, and their clipped sum. compressors/arraywise/ and compressors/ops/clipping.py define all these, and the order of all
+ * vectors, and their clipped sum. ops/planes.py and ops/clipping.py define all these, and the order of all
  * additions. */
 #include "blocks.h"
 

@@ -29,7 +29,6 @@ static void NAME(write_levels)(REAL *restrict out, const uint8_t *const *planes,
       for (uint32_t j = 0; j < 32; j++) out[c + j] += (REAL)(int32_t)((word >> j & 1) << (k + 1));
     }
   }
-  for (size_t c = count - count % 32; c < count; c++) out[c] = planes[0][from + c / 8] >> c % 8 & 1 ? 1 : -1; /* of a bitmap */
 }
 
 /* Writes the signs of a full block, which all vectors share, times H's factor of 1 / 64. */
@@ -66,12 +65,6 @@ RC_EXPORT void RC(NAME(unpack_planes))(REAL *out, const uint8_t *const *planes, 
     NAME(write_levels)(row, planes + i * bits, (start + c) / 8, bits, count - c);
     RC(NAME(unrotate))(row, row, factors + i * blocks + (start + c) / MAX_BLOCK, count - c, first + start + c, seed);
   }
-}
-
-/* The same for one bitmap, which may have any length. */
-RC_EXPORT void RC(NAME(unpack_rotated))(REAL *x, const uint8_t *bitmap, const REAL *factors, size_t count, size_t first,
-                                        uint64_t seed) {
-  RC(NAME(unpack_planes))(x, &bitmap, factors, 1, 1, 0, 0, count, first, seed);
 }
 
 static inline REAL NAME(size_of)(REAL x) { return sizeof x == 4 ? (REAL)__builtin_fabsf((float)x) : (REAL)__builtin_fabs(x); }

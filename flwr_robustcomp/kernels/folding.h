@@ -1,4 +1,4 @@
-/* The folding of compressors/arraywise/folding.py, which defines the signs and the order of additions. A template, see each_real.h. */
+/* The folding of ops/folding.py, which defines the signs and the order of additions. A template, see each_real.h. */
 
 /* to = s * from for up to 64 entries, added to what is there or else to zero. */
 static inline __attribute__((always_inline)) void NAME(add_signed)(REAL *to, const REAL *from, size_t count, uint64_t signs, int adds) {

@@ -1,4 +1,4 @@
-/* The Hadamard transform of a block, in the order of compressors/ops/hadamard.py. A template, see each_real.h. */
+/* The Hadamard transform of a block, in the order of ops/hadamard.py. A template, see each_real.h. */
 
 typedef REAL NAME(vector) __attribute__((vector_size(32), aligned(sizeof(REAL)), may_alias));
 typedef WORD NAME(mask) __attribute__((vector_size(32), may_alias));

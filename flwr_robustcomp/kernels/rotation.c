@@ -1,18 +1,16 @@
-/* The Hadamard rotation of a round, and what is packed in its basis; compressors/ops/hadamard.py defines both, and the order of all
+/* The Hadamard rotation of a round; ops/hadamard.py defines it, and the order of all
  * additions. Vectors begin at a coordinate `first` that is a multiple of MAX_BLOCK. */
 #include "blocks.h"
-#include "sums.h"
 
 #if defined(__AVX__)
 #include <immintrin.h>
 #endif
 
 enum {
-  FEW = 512, /* entries up to which all are added in double precision, see compressors/ops/norms.py */
   LAST = MAX_BLOCK / 8 /* how far apart partners are in the first of a full block's last three levels */
 };
 
-enum { FOLD, ADD_UNFOLDED, WRITE_UNFOLDED }; /* see _Way in compressors/arraywise/folding.py */
+enum { FOLD, ADD_UNFOLDED, WRITE_UNFOLDED }; /* see Way in ops/folding.py */
 
 static const double ROOT_OF_TWO = 1.4142135623730951;
 
@@ -23,17 +21,7 @@ static const double ROOT_OF_TWO = 1.4142135623730951;
 _Alignas(32) static const uint32_t MASKS_f32[256][8] = {EACH_BYTE(F32_MASK)};
 _Alignas(32) static const uint64_t MASKS_f64[16][4] = {SIXTEEN(F64_MASK, (uint64_t)0)};
 
-#if defined(__AVX__)
-#define not_negative_f32(y) _mm256_movemask_ps(_mm256_cmp_ps(y, _mm256_setzero_ps(), _CMP_GE_OQ))
-#define not_negative_f64(y) _mm256_movemask_pd(_mm256_cmp_pd(y, _mm256_setzero_pd(), _CMP_GE_OQ))
-#endif
-
 static int is_odd(size_t size) { return (size & (size_t)0xAAAAAAAAAAAAAAAAu) != 0; }
-
-SUM_OF(sum_f32, float, float, ABS_f32)
-SUM_OF(wide_sum_f32, float, double, ABS_f64)
-SUM_OF(sum_f64, double, double, ABS_f64)
-#define wide_sum_f64 sum_f64
 
 #define TEMPLATE "rotation.h"
 #include "each_real.h"

@@ -1,6 +1,5 @@
 /* The kernels of rotation.c for a type; a template, see each_real.h. */
 #include "hadamard.h"
-#include "packed_signs.h"
 #include "folding.h"
 
 /* What a block is multiplied by on the way in: a power of two, so that no sum is larger than the norm of x. */
@@ -56,40 +55,4 @@ RC_EXPORT void RC(NAME(unrotate))(REAL *x, const REAL *y, const REAL *factors, s
     draw(signs, first + start, size, seed);
     NAME(signed_block)(x + start, size, signs, factors ? *factors++ : 1);
   }
-}
-
-/* The signs of R x as a bitmap, of zeros at first, and the sum of the magnitudes of each block as sums.py has it. */
-RC_EXPORT void RC(NAME(pack_rotated))(uint8_t *bitmap, double *sums, const REAL *x, size_t count, size_t first,
-                                      uint64_t seed) {
-  uint64_t signs[MAX_BLOCK / 64];
-  _Alignas(64) REAL y[MAX_BLOCK];
-  double parts[MAX_BLOCK / SHORT + SHORT];
-  for (size_t start = 0, size; start < count; start += size) {
-    size = next_block(count - start);
-    draw(signs, first + start, size, seed);
-    NAME(rotated)(y, x + start, size, signs);
-    if (size < MAX_BLOCK) {
-      NAME(pack_signs)(bitmap, start, y, size);
-      *sums++ = size > FEW ? NAME(sum)(parts, y, size) : NAME(wide_sum)(parts, y, size);
-      continue;
-    }
-    for (size_t c = 0; c < LAST; c += NAME(LANES)) {
-      NAME(vector) run[8];
-      NAME(last_levels)(run, y, c);
-      for (size_t i = 0; i < 8; i++) {
-        NAME(pack_vector)(bitmap, start + c + i * LAST, run[i]);
-        run[i] = NAME(magnitude)(run[i]);
-      }
-      *(NAME(vector) *)(y + c) = EIGHT(AS_IT_IS, run, 1);
-    }
-    for (size_t j = 0; j < LAST / 8; j++) parts[j] = EIGHT(AS_IT_IS, y + j, LAST / 8);
-    *sums++ = total(parts, LAST / 8);
-  }
-}
-
-/* As pack_rotated, for `count` full blocks that lie end to end in x, and anywhere in the vector: `blocks` has their numbers. */
-RC_EXPORT void RC(NAME(pack_blocks))(uint8_t *bitmap, double *sums, const REAL *x, const int64_t *blocks, size_t count,
-                                     uint64_t seed) {
-  for (size_t i = 0; i < count; i++)
-    RC(NAME(pack_rotated))(bitmap + i * MAX_BLOCK / 8, sums + i, x + i * MAX_BLOCK, MAX_BLOCK, blocks[i] * MAX_BLOCK, seed);
 }

@@ -1,4 +1,4 @@
-/* Runs of neighbouring entries, see compressors/masked_drive.py. Run i has lengths[i] entries of `width` bytes from starts[i] on. */
+/* Runs of neighbouring entries, see ops/runs.py. Run i has lengths[i] entries of `width` bytes from starts[i] on. */
 #include "common.h"
 
 /* Copies runs from one array to another; without a source it writes zeros. */

@@ -1,4 +1,4 @@
-/* Inner products of packed signs with a dense vector; the order of the additions is defined in compressors/ops/signs.py. */
+/* Inner products of packed signs with a dense vector; the order of the additions is defined in ops/signs.py. */
 #include "bits.h"
 
 enum {

@@ -1,4 +1,4 @@
-/* Inner products of all pairs of packed vectors; the order of the additions is defined in compressors/ops/signs.py. */
+/* Inner products of all pairs of packed vectors; the order of the additions is defined in ops/signs.py. */
 #include "bits.h"
 
 enum { TILE = 3 }; /* vectors that are compared with as many others at a time: their nine counts fill a core's registers */

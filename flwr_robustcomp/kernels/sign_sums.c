@@ -1,4 +1,4 @@
-/* Weighted sums of packed signs; the order of the additions is defined in compressors/ops/signs.py. */
+/* Weighted sums of packed signs; the order of the additions is defined in ops/signs.py. */
 #include "group_sums.h"
 
 enum { BLOCK = 2048 }; /* coordinates at a time: their bytes and sums stay in the first-level cache */
@@ -20,7 +20,7 @@ enum { BLOCK = 2048 }; /* coordinates at a time: their bytes and sums stay in th
           uint8_t codes[BLOCK];                                                                                          \
           for (size_t i = first + GROUP; i < m && i < first + 2 * GROUP; i++) /* too many streams for the processor */   \
             for (size_t at = j / 8; at < next / 8; at += 64) __builtin_prefetch(bitmaps[i] + at);                        \
-          make_sums(sums, own + first, k, 1);                                                                            \
+          make_sums(sums, own + first, k);                                                                               \
           gather(codes, bitmaps + first, k, j / 8, (skipped + next - j + 7) / 8);                                        \
           add_sums(out + j, codes + skipped, next - j, sums);                                                            \
         }                                                                                                                \

@@ -15,7 +15,7 @@ ROWS(wide_squares_f32, float, double, SQUARE_f64)
 ROWS(wide_magnitudes_f64, double, double, ABS_f64)
 ROWS(wide_squares_f64, double, double, SQUARE_f64)
 
-/* *sum = the total of the squares of n <= 4096 entries, see _LONG in compressors/ops/norms.py. */
+/* *sum = the total of the squares of n <= 4096 entries, see _LONG in ops/norms.py. */
 #define FOLDED_SQUARES(name, real)                                         \
   RC_EXPORT void RC(name)(double *sum, const real *x, size_t n) {          \
     double parts[4096];                                                    \

@@ -1,4 +1,4 @@
-/* Sums by halves, whose order compressors/ops/norms.py defines. */
+/* Sums by halves, whose order ops/norms.py defines. */
 #include "common.h"
 
 /* The sum by halves of eight entries of x, n apart. */
@@ -7,7 +7,7 @@
    ((of((x)[n]) + of((x)[5 * (n)])) + (of((x)[3 * (n)]) + of((x)[7 * (n)]))))
 
 enum {
-  COLUMNS = 1 << 16, /* at a time, see _BLOCK in compressors/ops/norms.py */
+  COLUMNS = 1 << 16, /* at a time, see _BLOCK in ops/norms.py */
   SHORT = 64         /* entries that are added before doubles are */
 };
 

@@ -1,22 +1,7 @@
 /* The words of a model, and levels written with them. */
 #include "words.h"
 
-/* counts[level - low] = how often each of d levels occurs; all lie in [low, low + WORDS). */
-RC_EXPORT void RC(count_levels)(int64_t *counts, const int16_t *levels, size_t d, const int16_t *low) {
-  uint32_t some[LANES][WORDS]; /* by turns: an entry that was just written is slow to read */
-  for (size_t start = 0, next; start < d; start = next) {
-    next = d - start < 1u << 30 ? d : start + (1u << 30);
-    memset(some, 0, sizeof some);
-    size_t j = start;
-    for (; j + LANES <= next; j += LANES)
-      for (size_t i = 0; i < LANES; i++) some[i][(uint8_t)(levels[j + i] - *low)]++;
-    for (; j < next; j++) some[0][(uint8_t)(levels[j] - *low)]++;
-    for (size_t i = 0; i < LANES; i++)
-      for (size_t s = 0; s < WORDS; s++) counts[s] += some[i][s];
-  }
-}
-
-/* Make the tables of a model in which two levels or more, from `low` on, have a frequency: as `words._tables` does.
+/* Make the tables of a model in which two levels or more, from `low` on, have a frequency: as `rans._grow` does.
  *
  * nodes[node + level - low] is WORDS + the number of a word, or 2^16 times the node from which longer ones go on; there is room
  * for WORDS * range. */

@@ -1,4 +1,4 @@
-/* What a reader of coded levels looks up; the form is defined in compressors/coding/rans.py and compressors/coding/rans.py. */
+/* What a reader of coded levels looks up; the form is defined in compressors/coding/rans.py. */
 #ifndef ROBUSTCOMP_WORDS_H
 #define ROBUSTCOMP_WORDS_H
 
