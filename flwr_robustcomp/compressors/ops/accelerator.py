@@ -369,7 +369,8 @@ def write_segments(levels: Levels, words: Any) -> tuple[bytes, Integers]:
     sizes = np.zeros(-(-levels.size // _SEGMENT), np.int64)
     out = np.empty(2 * levels.size + 16 * sizes.size, np.uint8)
     low = np.array(words.low, np.int16)
-    kernel("write_words")(*map(address, (out, sizes, levels)), levels.size, *map(address, (low, words.memory, words.nodes)))
+    model = address(low), address(words.memory), address(words.nodes)
+    kernel("write_words")(address(out), address(sizes), address(levels), levels.size, *model)
     return out[: int(sizes.sum())].tobytes(), sizes
 
 
