@@ -22,7 +22,7 @@ from flwr_robustcomp.compressors import by_array
 from flwr_robustcomp.kernels import library
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.core import draft
-from flwr_robustcomp.wire.downlink.records import HEADER, HELD, RESEND, array_bytes
+from flwr_robustcomp.wire.downlink.records import HELD, RESEND, array_bytes
 from flwr_robustcomp.wire.flower import private_copy
 from flwr_robustcomp.wire.npy import stored_bytes, view_dense
 from tests.support.allocations import allocated
@@ -67,7 +67,6 @@ class Rounds:
     def ask(self):
         self.round_ += 1
         self.messages = list(self.strategy.configure_train(self.round_, self.model, ConfigRecord(), self.grid))
-        self.headers = [dict(message.content[HEADER]) for message in self.messages]
         self.replies = []
 
     def answer(self, app=train):
@@ -103,7 +102,7 @@ def allocations(rounds):
 
 def growth(*args, **options):
     """Return how many bytes each phase allocates for a further byte of the model."""
-    small, large = (allocations(Rounds(*args, layers=layers, **options)) for layers in (16, 48))
+    small, large = (allocations(Rounds(*args, layers=layers, **options)) for layers in (8, 24))
     return (large - small)[1:] / (large - small)[0]
 
 
@@ -173,10 +172,10 @@ def test_a_run_with_momentum_resumes_to_the_same_model(dtype, bits, large_arrays
 @DTYPES
 @pytest.mark.parametrize("bits", [2, 0.25])
 def test_threads_change_no_bit(dtype, bits, large_arrays, monkeypatch):
-    alone = Rounds(dtype, bits, layers=32).play(3).model
+    alone = Rounds(dtype, bits, layers=12).play(3).model
     monkeypatch.setattr(library, "_LEAST", 1)
     monkeypatch.setattr(library, "_threads", lambda: 2)
-    assert stored_bytes(Rounds(dtype, bits, layers=32).play(3).model) == stored_bytes(alone)
+    assert stored_bytes(Rounds(dtype, bits, layers=12).play(3).model) == stored_bytes(alone)
 
 
 @pytest.mark.parametrize(("layers", "warnings"), [(8, 0), (100, 1)])

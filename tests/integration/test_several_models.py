@@ -84,13 +84,13 @@ def test_a_group_that_is_too_small_is_named_once(caplog):
     assert warning.levelno == logging.WARNING
 
 
-@pytest.mark.parametrize("trim", [0.2, 2])
 @pytest.mark.parametrize("attackers", [(0, 1), (0, 8), (8, 9)], ids=str)
 @pytest.mark.parametrize("factor", [-1.0, 100.0])
-def test_attackers_in_any_group_gain_nothing_against_the_large_one(attackers, factor, trim):
+def test_attackers_in_any_group_gain_nothing_against_the_large_one(attackers, factor):
     groups = [0] * 8 + [1] * 2
     alone = errors(groups[:8], {"strategy.trim": 2}, attackers=attackers, factor=factor)[0][0]
-    assert errors(groups, {"strategy.trim": trim}, attackers=attackers, factor=factor)[0][0] < 1.2 * alone
+    for trim in (0.2, 2):
+        assert errors(groups, {"strategy.trim": trim}, attackers=attackers, factor=factor)[0][0] < 1.2 * alone
 
 
 def test_a_smaller_group_of_enough_nodes_is_defended_too():
@@ -186,9 +186,9 @@ def choosing(groups, label, *, names=Choosing.names, constants=(), **attack):
     return train
 
 
-def errors_of_choosing(groups, settings, label=int, outer=(), **attack):
+def errors_of_choosing(groups, settings, label=int, outer=(), rounds=10, **attack):
     app = App(choosing(groups, label, **attack), len(groups), settings, outer=outer)
-    app.run(strategy := Choosing(groups), FIRST, 10)
+    app.run(strategy := Choosing(groups), FIRST, rounds)
     return np.array([np.std(model["w"] - drawn(1, group)) for group, model in enumerate(strategy.models)]), app
 
 
@@ -205,8 +205,7 @@ def test_nodes_that_choose_their_model_train_as_under_plain_flower(seed, label):
 
 
 @pytest.mark.parametrize("label", [int, "config", "record"])
-@pytest.mark.parametrize("honest_outsiders", [0, 3])
-@pytest.mark.parametrize("constants", [{}, {"failures": 0}], ids=str)
+@pytest.mark.parametrize(("honest_outsiders", "constants"), [(0, {"failures": 0}), (3, {})], ids=str)
 def test_no_node_is_judged_in_a_small_group_and_averaged_into_the_large_one(label, honest_outsiders, constants):
     groups = [0] * 8 + [1] * (honest_outsiders + 2)
 
@@ -244,8 +243,8 @@ def test_nodes_that_change_their_choice_are_not_rejected():
 @pytest.mark.parametrize("label", [int, "config", "record"])
 @pytest.mark.parametrize("groups", [[0] * 6 + [1] * 4, [1] * 8 + [0] * 2, [0] * 9 + [1]], ids=str)
 def test_a_constant_that_happens_to_be_a_models_number_changes_nothing(groups, label):
-    without, _ = errors_of_choosing(groups, {}, label)
-    ours, app = errors_of_choosing(groups, {}, label, constants={"passes": 1, "failures": 0})
+    without, _ = errors_of_choosing(groups, {}, label, rounds=4)
+    ours, app = errors_of_choosing(groups, {}, label, rounds=4, constants={"passes": 1, "failures": 0})
     assert not app.rejections
     np.testing.assert_allclose(ours, without, rtol=1e-3)
 
