@@ -22,24 +22,24 @@ Examples
 
 from __future__ import annotations
 
-from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.default import default_defence
-from flwr_robustcomp.strategies.defence.notes import Directions
-from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.stages.catch_up import CatchUp
-from flwr_robustcomp.strategies.defence.stages.comparison import Comparison
-from flwr_robustcomp.strategies.defence.stages.inputs import InputScreen
-from flwr_robustcomp.strategies.defence.stages.leniency import Leniency
-from flwr_robustcomp.strategies.defence.stages.limits import ArrayLimit, CoordinateLimit, NormLimit
-from flwr_robustcomp.strategies.defence.stages.lookalikes import Lookalikes, LookalikeScreen
-from flwr_robustcomp.strategies.defence.stages.overreach import Overreach
-from flwr_robustcomp.strategies.defence.stages.reputation import Reputation
-from flwr_robustcomp.strategies.defence.stages.response import Response
-from flwr_robustcomp.strategies.defence.stages.size_fading import SizeFading
-from flwr_robustcomp.strategies.defence.stages.triggers import TriggerScreen
-from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.root.judge import Judge
-from flwr_robustcomp.strategies.root.witness import RootWitness
+from flwr_robustcomp.defence.context import RunContext
+from flwr_robustcomp.defence.default import default_defence
+from flwr_robustcomp.defence.notes import Directions
+from flwr_robustcomp.defence.root.judge import Judge
+from flwr_robustcomp.defence.root.witness import RootWitness
+from flwr_robustcomp.defence.stage import Stage
+from flwr_robustcomp.defence.stages.catch_up import CatchUp
+from flwr_robustcomp.defence.stages.comparison import Comparison
+from flwr_robustcomp.defence.stages.inputs import InputScreen
+from flwr_robustcomp.defence.stages.leniency import Leniency
+from flwr_robustcomp.defence.stages.limits import ArrayLimit, CoordinateLimit, NormLimit
+from flwr_robustcomp.defence.stages.lookalikes import Lookalikes, LookalikeScreen
+from flwr_robustcomp.defence.stages.overreach import Overreach
+from flwr_robustcomp.defence.stages.reputation import Reputation
+from flwr_robustcomp.defence.stages.response import Response
+from flwr_robustcomp.defence.stages.size_fading import SizeFading
+from flwr_robustcomp.defence.stages.triggers import TriggerScreen
+from flwr_robustcomp.defence.survivors import Survivors
 
 __all__ = [
     "ArrayLimit",

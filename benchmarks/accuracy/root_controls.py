@@ -18,11 +18,11 @@ import numpy as np
 
 from benchmarks.accuracy.federations import ATTACKS, Cell, measure, scenario_of
 from benchmarks.pretrained import training
+from flwr_robustcomp.defence.root import witness
+from flwr_robustcomp.defence.root.judge import Judge, MajoritySigns
+from flwr_robustcomp.defence.root.testimony import Testimony
+from flwr_robustcomp.defence.root.witness import RootWitness
 from flwr_robustcomp.simulations.scenario import Scenario, setup
-from flwr_robustcomp.strategies.root import witness
-from flwr_robustcomp.strategies.root.judge import Judge, MajoritySigns
-from flwr_robustcomp.strategies.root.testimony import Testimony
-from flwr_robustcomp.strategies.root.witness import RootWitness
 
 COLUMNS = ("cell", "without", "seed", "early", "end", "backdoor")
 

@@ -20,10 +20,10 @@ import numpy as np
 from benchmarks.accuracy import federations
 from benchmarks.accuracy.tradeoffs import real_accuracy, site_accuracy
 from benchmarks.pretrained.apps import run_once
+from flwr_robustcomp.defence.stages import comparison
 from flwr_robustcomp.filters.similarity import Cosines
 from flwr_robustcomp.simulations.scenario import Scenario, setup
 from flwr_robustcomp.stages import Leniency, Reputation, Response
-from flwr_robustcomp.strategies.defence.stages import comparison
 
 
 @contextlib.contextmanager

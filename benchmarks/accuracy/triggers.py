@@ -20,8 +20,8 @@ from torch import Tensor, nn
 from benchmarks.accuracy.site_federation import Site, SiteFederation, Training, measured
 from benchmarks.pretrained.apps import run_once
 from flwr_robustcomp import configured_strategy
+from flwr_robustcomp.defence.measurements import TRIGGER
 from flwr_robustcomp.simulations.problems.sources import load_images
-from flwr_robustcomp.strategies.defence.measurements import TRIGGER
 
 NODES, ATTACKERS, ROUNDS = 10, 2, 30
 _EXAMPLES, _STEPS, _BATCH = 8000, 12, 32

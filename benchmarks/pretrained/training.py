@@ -31,6 +31,7 @@ from benchmarks.pretrained.tuning_tasks import TUNING_TASKS
 from flwr_robustcomp import Settings, configured_mod
 from flwr_robustcomp.clients import GradientAscent, Scaling, Zero
 from flwr_robustcomp.component import Component, build
+from flwr_robustcomp.defence.measurements import OTHER_INPUTS, TRIGGER
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.simulations import InProcessGrid
@@ -39,7 +40,6 @@ from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.scenario.setup import knowledge_of
-from flwr_robustcomp.strategies.defence.measurements import OTHER_INPUTS, TRIGGER
 
 Evaluate = Callable[[int, ArrayRecord], Any]
 Train = Callable[[Message, Context], Message]

@@ -15,10 +15,10 @@ from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.checkpoints.app_variables import layer_names
+from flwr_robustcomp.defence.log import listed
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.strategies.flower.builtin import layers_of
 from flwr_robustcomp.strategies.protected import server_of
-from flwr_robustcomp.strategies.report import listed
 
 __all__ = ["STRUCTURE", "Experiment", "differing", "experiment_of", "refusal"]
 

@@ -20,10 +20,10 @@ from flwr_robustcomp.cli.console import say
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor
 from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.defence.default import WITNESS, parse_chain
+from flwr_robustcomp.defence.root.trusted_root import TrustedRoot
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies import RobustCompressed
-from flwr_robustcomp.strategies.defence.default import WITNESS, parse_chain
-from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 from flwr_robustcomp.theory.advice import Advice, advise
 from flwr_robustcomp.theory.catalogue import label
 from flwr_robustcomp.theory.coverage import Coverage, shortfall

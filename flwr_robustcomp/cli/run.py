@@ -186,10 +186,10 @@ def run(
 
 def _findings(records: list[RoundRecord]) -> list[str]:
     """Return the lines of the table of broken and unusual nodes."""
+    from flwr_robustcomp.defence.log import node_label
     from flwr_robustcomp.observers.records.findings import findings_in
     from flwr_robustcomp.observers.records.record import node_names
     from flwr_robustcomp.strategies.finding import table
-    from flwr_robustcomp.strategies.report import node_label
 
     names = node_names(records)
     return table(findings_in(records), lambda node: node_label(node, names))

@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.strategies.observer import Metrics, Observer
-from flwr_robustcomp.strategies.report import Reason, RoundReport
+from flwr_robustcomp.strategies.report import RoundReport
 
 __all__ = ["INSTRUMENTS", "MODEL_METRIC", "ROUND_DURATION", "Instrument", "Meters", "Sample"]
 

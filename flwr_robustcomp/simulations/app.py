@@ -20,6 +20,7 @@ from flwr_robustcomp.checkpoints import Checkpointed
 from flwr_robustcomp.clients import wants_full_batch
 from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.clients.training_data import poison_of
+from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.errors import ConfigurationError, NodeError, in_words, require
 from flwr_robustcomp.observers.records.lone_file import LoneRecorder
 from flwr_robustcomp.observers.records.record import RoundRecord
@@ -41,7 +42,7 @@ from flwr_robustcomp.simulations.scenario.setup import (
     make_strategy,
     setup_of,
 )
-from flwr_robustcomp.strategies.report import Reason, RoundReport
+from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.wire.downlink.records import UNPACKED
 
 __all__ = ["CLIENT_APP", "client_app", "serve", "server_app"]

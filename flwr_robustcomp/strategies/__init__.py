@@ -7,15 +7,17 @@ from typing import TYPE_CHECKING
 from flwr_robustcomp._internal.lazy import lazy_exports
 
 if TYPE_CHECKING:
+    from flwr_robustcomp.defence.default import default_defence
+    from flwr_robustcomp.defence.root.trusted_root import TrustedRoot
+    from flwr_robustcomp.defence.stage import Stage
+    from flwr_robustcomp.defence.survivors import Survivors
+    from flwr_robustcomp.defence.verdicts import Reason, Rejection, Verdict
     from flwr_robustcomp.strategies.aggregator import Aggregator
     from flwr_robustcomp.strategies.align_ins import AlignIns
     from flwr_robustcomp.strategies.base import CompressedStrategy
     from flwr_robustcomp.strategies.byzfl import ByzFL
     from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
     from flwr_robustcomp.strategies.decompressed import Decompressed
-    from flwr_robustcomp.strategies.defence.default import default_defence
-    from flwr_robustcomp.strategies.defence.stage import Stage
-    from flwr_robustcomp.strategies.defence.survivors import Survivors
     from flwr_robustcomp.strategies.finding import Finding
     from flwr_robustcomp.strategies.majority_vote import SignMajorityVote
     from flwr_robustcomp.strategies.nodes.ledger import Ledger
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.strategies.policy import Policy
     from flwr_robustcomp.strategies.replies.metrics import median_metrics
     from flwr_robustcomp.strategies.replies.validation import further_arrays
-    from flwr_robustcomp.strategies.report import Reason, Rejection, RoundReport, Verdict
+    from flwr_robustcomp.strategies.report import RoundReport
     from flwr_robustcomp.strategies.research.byz_ef21 import ByzEF21
     from flwr_robustcomp.strategies.research.cclip import CClip
     from flwr_robustcomp.strategies.research.fed_nl import FedNL
@@ -34,7 +36,6 @@ if TYPE_CHECKING:
     from flwr_robustcomp.strategies.research.noisy_means import NoisyFlame, WeakDP
     from flwr_robustcomp.strategies.research.robust_learning_rate import RobustLearningRate
     from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
-    from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
     from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Nesterov, Plain, ServerStep
     from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 else:

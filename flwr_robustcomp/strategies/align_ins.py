@@ -8,11 +8,11 @@ from typing import Unpack
 
 from torch import Tensor
 
+from flwr_robustcomp.defence.verdicts import Verdict
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.rules.alignment import clipped_weights, model_cosines, near_median, sign_agreements
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.report import Verdict
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.wire.flower import LOG
 

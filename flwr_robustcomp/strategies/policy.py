@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from flwr_robustcomp._internal.metric_names import with_sign
 from flwr_robustcomp._internal.numbers import is_number
+from flwr_robustcomp.defence.verdicts import NO_GARBAGE, Rejection
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.strategies.report import NO_GARBAGE, Rejection
 
 __all__ = ["Policy"]
 

@@ -11,10 +11,10 @@ from typing import NamedTuple, TypeVar
 
 from flwr.app import MetricRecord
 
+from flwr_robustcomp.defence.log import listed, node_label
+from flwr_robustcomp.defence.verdicts import NO_GARBAGE, Reason, Rejection, Verdict
 from flwr_robustcomp.filters import VectorSpread
 from flwr_robustcomp.roster import PARTITION
-from flwr_robustcomp.strategies.defence.log import listed, node_label
-from flwr_robustcomp.strategies.defence.verdicts import NO_GARBAGE, Reason, Rejection, Verdict
 from flwr_robustcomp.strategies.finding import Finding
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.privacy import Spent

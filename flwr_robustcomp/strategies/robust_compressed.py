@@ -20,6 +20,14 @@ from flwr_robustcomp.compressors.ops.columns import RUN
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.construction import constructed, replaced
+from flwr_robustcomp.defence.chain import Defence
+from flwr_robustcomp.defence.changes import StageChanges
+from flwr_robustcomp.defence.checks import check_filters, checked_seed
+from flwr_robustcomp.defence.choice import StageChoice
+from flwr_robustcomp.defence.default import DEFENCE, RECIPE, Chain, VectorKind, default_chain
+from flwr_robustcomp.defence.log import Notice, log_new
+from flwr_robustcomp.defence.root.trusted_root import RootFunction, TrustedRoot, checked_root
+from flwr_robustcomp.defence.stage import Stage
 from flwr_robustcomp.errors import require, require_one_of
 from flwr_robustcomp.filters import FILTERS, Filter
 from flwr_robustcomp.filters.base import check_trim, trim_of
@@ -30,17 +38,9 @@ from flwr_robustcomp.strategies.core.filtering import Weighting, check_rule_fits
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory
 from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.chain import Defence
-from flwr_robustcomp.strategies.defence.changes import StageChanges
-from flwr_robustcomp.strategies.defence.checks import check_filters, checked_seed
-from flwr_robustcomp.strategies.defence.choice import StageChoice
-from flwr_robustcomp.strategies.defence.default import DEFENCE, RECIPE, Chain, VectorKind, default_chain
-from flwr_robustcomp.strategies.defence.log import Notice, log_new
-from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence_records import SEED_RECORD, check_memory, load_defence, save_defence
 from flwr_robustcomp.strategies.monitoring.settings import log_settings, roster_warnings
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes
-from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRoot, checked_root
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.server import Aggregate, StagedDefence, StageStates
 from flwr_robustcomp.strategies.server_step import Adam, Plain, ServerStep

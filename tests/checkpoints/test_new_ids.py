@@ -14,12 +14,12 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp import Checkpointed, ConfigurationError, configured_strategy
 from flwr_robustcomp.checkpoints import roll_back
+from flwr_robustcomp.defence.stage import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.observers.records.site_table import site_accounts
 from flwr_robustcomp.observers.records.state import read_runs
 from flwr_robustcomp.simulations.engines import grid as grids
 from flwr_robustcomp.simulations.engines import shard
-from flwr_robustcomp.strategies.defence.stage import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.nodes.renumbering import renumbered
 from tests.checkpoints.wards import Wards
 from tests.support.command_line import caller

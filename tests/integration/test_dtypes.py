@@ -17,9 +17,9 @@ from flwr.serverapp.strategy import (
 
 from flwr_robustcomp import Aggregator, Checkpointed, ConfigurationError, configured_mod, configured_strategy, wire
 from flwr_robustcomp.clients import LocalPrivacy
+from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.strategies.replies.attachments import clip_further_arrays
-from flwr_robustcomp.strategies.report import Reason
 from flwr_robustcomp.wire.downlink.records import DTYPES_ARRAY, DTYPES_STYPE, HEADER, array_bytes
 from tests.support import old_apps
 from tests.support.federation import SHAPE, Federation, noise, record, values

@@ -8,8 +8,8 @@ import numpy as np
 import torch
 
 from flwr_robustcomp import Aggregator, Filter
+from flwr_robustcomp.defence.default import STAGES
 from flwr_robustcomp.filters import MultiKrum
-from flwr_robustcomp.strategies.defence.default import STAGES
 from tests.releases.aggregators import PICKLED_AFTER, SHAPES, SIZES, updates
 
 Stage = STAGES["reputation"].__base__

@@ -11,9 +11,9 @@ from flwr_robustcomp import (
     from_arrays,
     to_arrays,
 )
+from flwr_robustcomp.defence.notes import RelaxedLimits
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Stage, default_defence
-from flwr_robustcomp.strategies.defence.notes import RelaxedLimits
 from tests.support.federation import noise
 from tests.support.rounds import answer
 

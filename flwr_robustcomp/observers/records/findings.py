@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import fields
 
+from flwr_robustcomp.defence.log import listed, node_label
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.observers.records.record import RoundRecord, node_names
 from flwr_robustcomp.strategies.finding import Finding, grouped, ranked
-from flwr_robustcomp.strategies.report import listed, node_label
 
 __all__ = ["COLUMNS", "RECORDED", "finding_rows", "findings_in"]
 

@@ -6,9 +6,9 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.observers.records.record import RoundRecord, node_names
 from flwr_robustcomp.observers.records.state import RunState
-from flwr_robustcomp.strategies.report import Reason
 from flwr_robustcomp.wire.privacy import REPLACE_ONE, Spent
 
 __all__ = ["SiteAccount", "site_accounts"]

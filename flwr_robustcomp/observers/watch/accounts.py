@@ -7,9 +7,10 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
+from flwr_robustcomp.defence.log import node_label
 from flwr_robustcomp.observers.records.findings import findings_in
 from flwr_robustcomp.observers.records.record import RoundRecord, node_names
-from flwr_robustcomp.strategies.report import STRANGERS, node_label
+from flwr_robustcomp.strategies.report import STRANGERS
 
 __all__ = ["WINDOW", "Account", "accounts_of"]
 

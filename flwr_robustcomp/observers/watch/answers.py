@@ -10,12 +10,12 @@ from dataclasses import dataclass
 
 from rich import filesize
 
+from flwr_robustcomp.defence.log import node_label
 from flwr_robustcomp.observers.records.findings import findings_in
 from flwr_robustcomp.observers.records.record import RoundRecord, node_names
 from flwr_robustcomp.observers.records.traffic import is_saving, volume
 from flwr_robustcomp.observers.watch.accounts import WINDOW, Account, accounts_of
 from flwr_robustcomp.observers.watch.watched import WatchedRun
-from flwr_robustcomp.strategies.report import node_label
 
 __all__ = ["Answer", "View", "view_of"]
 

@@ -9,9 +9,9 @@ from typing import Any
 from flwr.app import RecordDict
 
 from flwr_robustcomp._internal import metric_names
+from flwr_robustcomp.defence.log import listed
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.observers.records.sites import Evaluation
-from flwr_robustcomp.strategies.report import listed
 
 __all__ = ["choose_metric", "mean_metrics", "node_evaluation"]
 

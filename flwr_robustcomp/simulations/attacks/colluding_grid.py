@@ -15,6 +15,7 @@ from flwr_robustcomp.clients.node import is_training, round_of
 from flwr_robustcomp.clients.update import Reply, check_reply
 from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS
 from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED, shared_layout
+from flwr_robustcomp.defence.log import node_label
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.roster import Roster
@@ -26,7 +27,7 @@ from flwr_robustcomp.simulations.attacks.server_copy import Aggregator
 from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import layers_of
 from flwr_robustcomp.strategies.protected import server_of
-from flwr_robustcomp.strategies.report import labels_of, node_label
+from flwr_robustcomp.strategies.report import labels_of
 from flwr_robustcomp.wire.downlink.records import HEADER, RESEND
 from flwr_robustcomp.wire.flower import LOG, wanted_ids
 from flwr_robustcomp.wire.flower.grids import PassingGrid

@@ -20,7 +20,7 @@ from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.payload import working_dtype
-from flwr_robustcomp.strategies.replies.validation import combine_norms, sort_norm
+from flwr_robustcomp.defence.update import combine_norms, sort_norm
 from flwr_robustcomp.wire.flower import private_copy, with_content
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE, Estimate
 

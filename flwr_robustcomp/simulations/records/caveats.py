@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from flwr_robustcomp.defence.log import listed
+from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.schema import CellLine
@@ -11,7 +13,6 @@ from flwr_robustcomp.simulations.records.attacked import was_never_attacked
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.baselines import was_screened
 from flwr_robustcomp.simulations.scenario.suite import SuiteCell
-from flwr_robustcomp.strategies.report import Reason, listed
 
 __all__ = ["MARK", "caveats_of", "footnotes"]
 

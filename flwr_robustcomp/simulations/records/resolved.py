@@ -20,13 +20,13 @@ from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, read_settings
 from flwr_robustcomp.component import Component, flatten, with_defaults
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor, Identity
 from flwr_robustcomp.compressors.packing import Packing, build_compressor
+from flwr_robustcomp.defence.default import default_chain
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.migrations.defaults import former_readings, scenario_settings
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.baselines import expects_attackers, runs_alone, trim_word
-from flwr_robustcomp.strategies.defence.default import default_chain
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from flwr_robustcomp.strategies.flower.by_share import SHARE
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable

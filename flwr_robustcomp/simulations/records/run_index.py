@@ -17,6 +17,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
 from flwr_robustcomp._internal.version import __version__
+from flwr_robustcomp.defence.log import listed
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, cell_line, read_cells, read_curves
 from flwr_robustcomp.observers.records.record import Recorder, RoundRecord, decoded, read_records, writing
@@ -26,7 +27,6 @@ from flwr_robustcomp.simulations.records.first_round import Fingerprint, FirstRo
 from flwr_robustcomp.simulations.records.inputs import Inputs, checked_files
 from flwr_robustcomp.simulations.records.redaction import redacted_message
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.strategies.report import listed
 
 __all__ = ["EARLIER_FOLDER", "PREVIOUS_FOLDER", "Evidence", "RunIndex"]
 

@@ -14,6 +14,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from flwr_robustcomp.component import described, one_line
+from flwr_robustcomp.defence.log import listed
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.migrations.records import inferred_problem, upgraded_start, upgraded_suite
 from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_cells, read_curves
@@ -30,7 +31,6 @@ from flwr_robustcomp.simulations.report.clear_values import ClearValues, redacte
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting, Study
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, SuiteCell
-from flwr_robustcomp.strategies.report import listed
 
 __all__ = ["Run", "Section", "Setting", "Study", "read_document", "read_study"]
 

@@ -11,6 +11,7 @@ from typing import Literal
 
 from flwr_robustcomp._internal.metric_names import better_of
 from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.defence.log import ROOT
 from flwr_robustcomp.observers.records.findings import findings_in
 from flwr_robustcomp.observers.records.traffic import volume
 from flwr_robustcomp.simulations.report.estimate import Estimate
@@ -22,7 +23,6 @@ from flwr_robustcomp.simulations.report.sites import WorstSite, worst_site
 from flwr_robustcomp.simulations.report.verdicts import Grade
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
-from flwr_robustcomp.strategies.finding import ROOT
 
 __all__ = ["PROBES", "REPEATS", "SUITE", "Recipe", "Results", "results_of"]
 

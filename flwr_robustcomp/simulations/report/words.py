@@ -6,6 +6,8 @@ import math
 from collections.abc import Iterable, Sequence
 
 from flwr_robustcomp._internal.metric_names import SIGNS
+from flwr_robustcomp.defence.log import listed
+from flwr_robustcomp.defence.measurements import OTHER_INPUTS, TRIGGER
 from flwr_robustcomp.observers.records.findings import findings_in
 from flwr_robustcomp.observers.records.state import RunState
 from flwr_robustcomp.observers.records.traffic import is_saving, senders
@@ -15,8 +17,6 @@ from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.seeds import partial_note
 from flwr_robustcomp.simulations.report.verdicts import Defence, Verdicts
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
-from flwr_robustcomp.strategies.defence.log import listed
-from flwr_robustcomp.strategies.defence.measurements import OTHER_INPUTS, TRIGGER
 
 __all__ = ["beaten_in_words", "cost_in_words", "incomparable", "join", "name_of", "summary"]
 

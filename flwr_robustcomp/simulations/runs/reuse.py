@@ -10,13 +10,13 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from flwr_robustcomp.defence.log import listed
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.records.first_round import FirstRound, difference
 from flwr_robustcomp.simulations.records.run_index import RunIndex
 from flwr_robustcomp.simulations.runs.dispatch import Workers
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.strategies.report import listed
 
 if TYPE_CHECKING:
     from flwr_robustcomp.simulations.runs.attempt import Attempt

@@ -17,6 +17,17 @@ from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.construction import copied
+from flwr_robustcomp.defence.changes import StageChanges
+from flwr_robustcomp.defence.checks import check_filters, checked_seed
+from flwr_robustcomp.defence.choice import StageChoice
+from flwr_robustcomp.defence.default import Chain, default_defence
+from flwr_robustcomp.defence.log import log_new
+from flwr_robustcomp.defence.result import Correction, States
+from flwr_robustcomp.defence.root.trusted_root import checked_root
+from flwr_robustcomp.defence.stage import SteppedModel
+from flwr_robustcomp.defence.stages.catch_up import CatchUp
+from flwr_robustcomp.defence.update import Update
+from flwr_robustcomp.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.migrations.aggregator import upgraded_pickle_state, upgraded_state_dict
@@ -42,19 +53,8 @@ from flwr_robustcomp.strategies.aggregator.whole_models import (
 )
 from flwr_robustcomp.strategies.core.next_model import as_dense, new_buffers
 from flwr_robustcomp.strategies.core.round import Conditions, Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.defence.changes import StageChanges
-from flwr_robustcomp.strategies.defence.checks import check_filters, checked_seed
-from flwr_robustcomp.strategies.defence.choice import StageChoice
-from flwr_robustcomp.strategies.defence.default import Chain, default_defence
-from flwr_robustcomp.strategies.defence.log import log_new
-from flwr_robustcomp.strategies.defence.result import Correction, States
-from flwr_robustcomp.strategies.defence.stage import SteppedModel
-from flwr_robustcomp.strategies.defence.stages.catch_up import CatchUp
-from flwr_robustcomp.strategies.defence.update import Update
-from flwr_robustcomp.strategies.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.strategies.defence_records import load_defence, save_defence
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.root.trusted_root import checked_root
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.plain import from_plain, to_plain
 

@@ -7,10 +7,10 @@ from collections import ChainMap
 from collections.abc import Mapping
 from typing import Any
 
+from flwr_robustcomp.defence.default import STAGES
+from flwr_robustcomp.defence.stage import Stage
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import FILTERS, Filter
-from flwr_robustcomp.strategies.defence.default import STAGES
-from flwr_robustcomp.strategies.defence.stage import Stage
 
 __all__ = ["describe", "rebuild"]
 

@@ -19,11 +19,11 @@ from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.roles import Roles
+from flwr_robustcomp.defence.update import Update
+from flwr_robustcomp.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.errors import ConfigurationError, in_words, printable, require
 from flwr_robustcomp.strategies.aggregator.form import Form
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
-from flwr_robustcomp.strategies.defence.update import Update
-from flwr_robustcomp.strategies.defence.verdicts import Reason, Rejection
 
 __all__ = [
     "Inputs",

@@ -23,8 +23,9 @@ from flwr_robustcomp.compressors.by_array import PackedArrays
 from flwr_robustcomp.compressors.coding.masks import Doubles
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
-from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason
+from flwr_robustcomp.strategies.report import UNAVAILABLE
 
 __all__ = ["ArrayStatistics", "Trace", "Uncompared", "UpdateStatistics"]
 

@@ -13,6 +13,8 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.defence.log import LOG
+from flwr_robustcomp.defence.verdicts import Rejection, Verdict
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.base import trim_of
@@ -20,8 +22,6 @@ from flwr_robustcomp.filters.length import overlong
 from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.filters.weights import Weights
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.defence.log import LOG
-from flwr_robustcomp.strategies.defence.verdicts import Rejection, Verdict
 
 __all__ = [
     "FEWEST_DEFENDED",

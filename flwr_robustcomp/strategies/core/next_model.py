@@ -22,7 +22,7 @@ from flwr_robustcomp.compressors.packing.exact import keeps_non_finite
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import Part, Span, parts_of
 from flwr_robustcomp.compressors.payload import working_name
-from flwr_robustcomp.strategies.defence.update import Update, common_to_most
+from flwr_robustcomp.defence.update import Update, common_to_most
 
 __all__ = [
     "PackedSum",

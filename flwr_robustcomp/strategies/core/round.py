@@ -23,14 +23,14 @@ from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import Span, decompress_spans
 from flwr_robustcomp.compressors.payload import Payload
+from flwr_robustcomp.defence.update import Group, Update, sort_norm
+from flwr_robustcomp.defence.verdicts import Rejection, Verdict
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, VectorSpread
 from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.strategies.core.filtering import Budget, TrimPolicy
 from flwr_robustcomp.strategies.core.next_model import PackedSum, StepVector, SumByArray
 from flwr_robustcomp.strategies.core.packed_updates import folding_of
-from flwr_robustcomp.strategies.defence.update import Group, Update, sort_norm
-from flwr_robustcomp.strategies.defence.verdicts import Rejection, Verdict
 from flwr_robustcomp.strategies.server_step import LARGEST_STEP
 
 __all__ = [

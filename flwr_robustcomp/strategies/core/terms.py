@@ -15,10 +15,10 @@ from flwr_robustcomp.compressors.by_array import PackedArrays
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import Span
+from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.strategies.core.next_model import PackedSum, SumByArray, as_dense
 from flwr_robustcomp.strategies.core.round import Outcome
-from flwr_robustcomp.strategies.defence.update import Update
 
 __all__ = ["JoinedTerms", "Ranges", "Terms", "terms_of"]
 

@@ -16,8 +16,8 @@ from flwr_robustcomp.compressors.coding.zeros import read_zeros
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.packing.padding import PADDING_MARGIN, Padding, padded_entries
 from flwr_robustcomp.compressors.packing.untouched import IdleSlices, inner_products
+from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.strategies.core.packed_updates import folding_of
-from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
 
 __all__ = ["Zeros"]

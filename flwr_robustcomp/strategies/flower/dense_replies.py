@@ -14,10 +14,11 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, decompress_spans
+from flwr_robustcomp.defence.update import Update
+from flwr_robustcomp.defence.verdicts import Rejection
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
+from flwr_robustcomp.strategies.replies.checks import RESERVED
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
-from flwr_robustcomp.strategies.report import Rejection
 from flwr_robustcomp.wire.flower import UNKNOWN_ERROR, Metadata, error_reply, private_copy
 
 __all__ = [

@@ -11,9 +11,10 @@ from typing import Any, TypeVar
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
+from flwr_robustcomp.defence.update import Metrics, common_to_most
 from flwr_robustcomp.errors import in_words, printable, where
 from flwr_robustcomp.strategies.flower.stopping import OWN_ERROR, ends_run
-from flwr_robustcomp.strategies.replies.checks import RESERVED, Metrics, common_to_most, shown
+from flwr_robustcomp.strategies.replies.checks import RESERVED, shown
 from flwr_robustcomp.strategies.replies.metrics import MetricBound, all_finite, filled_contents, finite_metrics, median_metrics
 from flwr_robustcomp.wire.flower import LOG, private_copy, with_content
 from flwr_robustcomp.wire.flower.containers import records_in

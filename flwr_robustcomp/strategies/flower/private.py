@@ -22,12 +22,13 @@ from flwr.serverapp.strategy import (
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.defence.log import listed
+from flwr_robustcomp.defence.update import Update
+from flwr_robustcomp.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, flower_class, is_overridden, layers_of
 from flwr_robustcomp.strategies.flower.private_settings import check_settings, package_class
-from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
-from flwr_robustcomp.strategies.report import Reason, Rejection, listed
 from flwr_robustcomp.wire.flower import OldApiStrategy
 from flwr_robustcomp.wire.flower.callers import callers
 from flwr_robustcomp.wire.flower.clipping import check_arrays

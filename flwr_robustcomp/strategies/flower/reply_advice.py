@@ -14,8 +14,8 @@ import torch
 from flwr_robustcomp.compressors.by_array import array_norms
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.layout import Slot
+from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
 from flwr_robustcomp.wire.flower import LOG
 

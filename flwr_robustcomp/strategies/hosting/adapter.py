@@ -15,6 +15,9 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.construction import replaced
+from flwr_robustcomp.defence.log import listed
+from flwr_robustcomp.defence.update import Update
+from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.errors import in_words, printable
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
@@ -36,11 +39,9 @@ from flwr_robustcomp.strategies.flower.reply_advice import refuse_updates, warn_
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.widening import in_common_dtypes, narrowed, widened
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
-from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
-from flwr_robustcomp.strategies.report import Reason, listed
 from flwr_robustcomp.wire.flower import LOG, means, private_copy, with_content
 from flwr_robustcomp.wire.flower.means import CHECK, has_check
 

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS
+from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.strategies.flower.consensus import Consensus
 from flwr_robustcomp.strategies.flower.dense_replies import (
     contents_as_sent,
@@ -25,7 +26,7 @@ from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import NORM_BIT
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.replies.attachments import Outlier
-from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
+from flwr_robustcomp.strategies.replies.checks import RESERVED
 from flwr_robustcomp.strategies.replies.metrics import medians
 from flwr_robustcomp.wire.flower import private_copy, reply_to, with_content
 from flwr_robustcomp.wire.npy import record_of

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import functools
 
+from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.strategies.flower.dense_replies import error_replies
 from flwr_robustcomp.strategies.hosting.adapter import Combined, StrategyAdapter
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.attachments import not_finite
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
-from flwr_robustcomp.strategies.report import Reason
 
 __all__ = ["pass_on", "reject_spoilt"]
 

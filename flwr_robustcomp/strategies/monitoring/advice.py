@@ -6,9 +6,9 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from flwr_robustcomp.construction import replaced
+from flwr_robustcomp.defence.log import ROOT
+from flwr_robustcomp.defence.measurements import OTHER_INPUTS, TRIGGER
 from flwr_robustcomp.roster import Roster, quoted
-from flwr_robustcomp.strategies.defence.log import ROOT
-from flwr_robustcomp.strategies.defence.measurements import OTHER_INPUTS, TRIGGER
 from flwr_robustcomp.strategies.finding import Finding
 
 __all__ = ["USE_DEFAULTS", "Remedies"]

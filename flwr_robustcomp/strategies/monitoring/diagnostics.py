@@ -9,11 +9,11 @@ from dataclasses import replace
 
 from pydantic import BaseModel, Field
 
+from flwr_robustcomp.defence.log import ROOT, listed, node_label
+from flwr_robustcomp.defence.measurements import TRIGGER
+from flwr_robustcomp.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.defence.log import ROOT, listed, node_label
-from flwr_robustcomp.strategies.defence.measurements import TRIGGER
-from flwr_robustcomp.strategies.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.strategies.finding import Finding, grouped, ranked, table
 from flwr_robustcomp.strategies.monitoring.advice import USE_DEFAULTS, Remedies
 from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch

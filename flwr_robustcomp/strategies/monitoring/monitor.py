@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 from flwr.app import ArrayRecord
 from torch import Tensor
 
+from flwr_robustcomp.defence.measurements import Measurements
+from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.defence.measurements import Measurements
-from flwr_robustcomp.strategies.defence.update import Update
 from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
 from flwr_robustcomp.strategies.monitoring.incident import Incident
 from flwr_robustcomp.strategies.monitoring.moves import measure_moves

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
+from flwr_robustcomp.defence.measurements import CLIMBS, OTHER_INPUTS, TRIGGER, Symptom
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.strategies.defence.measurements import CLIMBS, OTHER_INPUTS, TRIGGER, Symptom
 from flwr_robustcomp.strategies.finding import Finding, Level, ranked
 from flwr_robustcomp.strategies.monitoring.symptoms import FAR_OUT, HUGE_NORM, Evidence
 

@@ -17,10 +17,10 @@ from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.defence.log import ROOT
+from flwr_robustcomp.defence.measurements import Measurements, Symptom
+from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.filters.similarity import AGREEING
-from flwr_robustcomp.strategies.defence.log import ROOT
-from flwr_robustcomp.strategies.defence.measurements import Measurements, Symptom
-from flwr_robustcomp.strategies.defence.update import Update
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 

@@ -10,10 +10,11 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.construction import replaced
+from flwr_robustcomp.defence.log import listed, node_label
 from flwr_robustcomp.roster import Roster, load_roster
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.nodes.sites import KnownSites
-from flwr_robustcomp.strategies.report import labels_of, listed, node_label
+from flwr_robustcomp.strategies.report import labels_of
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.grids import aliases_on, is_simulated, partitions_on, resolved_on
 

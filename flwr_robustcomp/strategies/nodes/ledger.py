@@ -10,8 +10,10 @@ from typing import Annotated
 from flwr.app import MetricRecord
 from pydantic import ConfigDict, Field, with_config
 
+from flwr_robustcomp.defence.log import node_label
+from flwr_robustcomp.defence.verdicts import NO_GARBAGE, Reason, Rejection
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, Reason, Rejection, node_label
+from flwr_robustcomp.strategies.report import STRANGERS
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["LEDGER_RECORD", "Count", "Ledger", "Standing"]

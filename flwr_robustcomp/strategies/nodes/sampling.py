@@ -13,12 +13,12 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp.compressors.packing import RARELY_SAMPLED
+from flwr_robustcomp.defence.log import listed
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.strategies.nodes.directory import Exclusion, NodeDirectory
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.report import listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.outages import RESTART_TIME
 from flwr_robustcomp.wire.flower import LOG

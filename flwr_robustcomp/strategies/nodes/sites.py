@@ -7,9 +7,9 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from flwr_robustcomp.defence.log import listed
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.roster import node_key
-from flwr_robustcomp.strategies.report import listed
 
 __all__ = ["KnownSites"]
 

@@ -16,9 +16,10 @@ from typing import Any, Generic, Self, TypeVar, cast
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 
 from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.defence.update import Metrics, Update, common_to_most
+from flwr_robustcomp.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.errors import NodeError, WireError, WorkerError, in_words, where
-from flwr_robustcomp.strategies.defence.update import Metrics, Update, common_to_most
-from flwr_robustcomp.strategies.report import STRANGERS, Reason, Rejection
+from flwr_robustcomp.strategies.report import STRANGERS
 from flwr_robustcomp.strategies.streaming.stream import Stream
 from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.flower import LOG, SERVER_NODE_ID, Metadata

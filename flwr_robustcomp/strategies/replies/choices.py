@@ -7,10 +7,10 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.defence.update import Group, Update
+from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.strategies.replies.checks import Update
-from flwr_robustcomp.strategies.replies.validation import Group, RoundRequest, ValidatedReplies
-from flwr_robustcomp.strategies.report import Reason
+from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.wire.choice import Label
 
 __all__ = ["apply_choices"]

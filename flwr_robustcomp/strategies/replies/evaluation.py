@@ -8,11 +8,13 @@ from logging import INFO, WARNING
 
 from flwr.app import Message, MetricRecord
 
+from flwr_robustcomp.defence.log import node_label
+from flwr_robustcomp.defence.update import Metrics
+from flwr_robustcomp.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import (
     Inbox,
     Limits,
-    Metrics,
     Rejected,
     check_asked,
     check_size,
@@ -21,7 +23,7 @@ from flwr_robustcomp.strategies.replies.checks import (
     read_metrics,
     size_of,
 )
-from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, drops_in_words, late_in_words, node_label
+from flwr_robustcomp.strategies.report import UNAVAILABLE, drops_in_words, late_in_words
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG, Metadata
 

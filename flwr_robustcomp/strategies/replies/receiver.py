@@ -25,11 +25,11 @@ from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.exact import is_replaced, is_small_model
 from flwr_robustcomp.compressors.packing.layout import INTEGERS, Layout
 from flwr_robustcomp.compressors.packing.padding import PADDING_MARGIN, Padding, padded_entries
+from flwr_robustcomp.defence.log import listed, node_label
+from flwr_robustcomp.defence.update import Group, Update
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.checks import Update
-from flwr_robustcomp.strategies.replies.validation import Group, RoundRequest, ValidatedReplies, validate
-from flwr_robustcomp.strategies.report import listed, node_label
+from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies, validate
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG, Metadata, addressed

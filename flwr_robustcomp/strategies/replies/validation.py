@@ -30,17 +30,16 @@ from flwr_robustcomp.compressors.packing.layout import Layout, to_floats
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, Span
 from flwr_robustcomp.compressors.packing.roles import Roles
 from flwr_robustcomp.compressors.payload import dtype_name
+from flwr_robustcomp.defence.update import Group, Metrics, Update, combine_norms, sort_norm
+from flwr_robustcomp.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.strategies.defence.update import Group, combine_norms, sort_norm
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import (
     Inbox,
     Limits,
-    Metrics,
     Rejected,
     Size,
     Timing,
-    Update,
     are_finite,
     check_asked,
     check_size,
@@ -50,7 +49,6 @@ from flwr_robustcomp.strategies.replies.checks import (
     size_of,
     training_limits,
 )
-from flwr_robustcomp.strategies.report import Reason, Rejection
 from flwr_robustcomp.wire.flower import LOG, Metadata, with_content
 from flwr_robustcomp.wire.flower.containers import content_of, records_in
 from flwr_robustcomp.wire.privacy import Spent

@@ -9,9 +9,9 @@ import torch
 from flwr.app import Message, RecordDict
 from torch import Tensor
 
+from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.defence.update import Update
 from flwr_robustcomp.strategies.research.node_vectors import NodeVectors
 from flwr_robustcomp.wire.flower import LOG, addressed
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE, Estimate, mended, moved

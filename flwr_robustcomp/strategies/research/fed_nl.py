@@ -15,10 +15,10 @@ from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import Span
+from flwr_robustcomp.defence.default import VectorKind
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.core.next_model import as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.defence.default import VectorKind
 from flwr_robustcomp.strategies.research.byz_ef21 import ByzEF21
 from flwr_robustcomp.strategies.research.node_vectors import as_sent
 from flwr_robustcomp.strategies.robust_compressed import RobustCompressed

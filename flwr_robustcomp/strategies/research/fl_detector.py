@@ -12,12 +12,12 @@ from flwr.app import RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.defence.verdicts import Verdict
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.rules.consistency import hessian_product, upper_cluster
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.defence.verdicts import Verdict
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.strategies.state import Tensors
 from flwr_robustcomp.wire.flower import LOG

@@ -7,10 +7,10 @@ from typing import Any, ClassVar
 from torch import Tensor
 
 from flwr_robustcomp.compressors.packing.packing import decompress_spans
+from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.core.filtering import check_rule_fits_packing
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.defence.update import Update
 from flwr_robustcomp.strategies.research.node_vectors import NodeVectors
 from flwr_robustcomp.wire.flower import LOG
 

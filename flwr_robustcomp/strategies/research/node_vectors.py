@@ -16,11 +16,11 @@ from torch import Tensor
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors import Identity, Payload
 from flwr_robustcomp.compressors.coding.values import is_finite, values_in_bytes
+from flwr_robustcomp.defence.default import VectorKind
+from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.core.next_model import as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.defence.default import VectorKind
-from flwr_robustcomp.strategies.defence.update import Update
 from flwr_robustcomp.strategies.replies.validation import mapped
 from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 from flwr_robustcomp.strategies.server_step import check_vectors

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from flwr_robustcomp.defence.checks import checked_seed
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.base import shortening
@@ -18,7 +19,6 @@ from flwr_robustcomp.filters.flame import majority_cluster
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.checks import checked_seed
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.wire.flower import LOG
 

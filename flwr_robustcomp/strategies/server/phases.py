@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from flwr.app import ArrayRecord
 from torch import Tensor
 
+from flwr_robustcomp.defence.verdicts import NO_GARBAGE
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.bits.controller import Observed
 from flwr_robustcomp.strategies.core.next_model import (
@@ -28,7 +29,7 @@ from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, 
 from flwr_robustcomp.strategies.hosting import Combined
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
-from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
+from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.transport import Transport
 

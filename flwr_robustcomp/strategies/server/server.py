@@ -13,6 +13,9 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.blas import one_blas_thread
+from flwr_robustcomp.defence.log import log_new
+from flwr_robustcomp.defence.stage import SteppedModel
+from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.bits.controller import BitController, Observed, Signals, Step
@@ -20,9 +23,6 @@ from flwr_robustcomp.strategies.bits.savings import Savings
 from flwr_robustcomp.strategies.core.post_processing import NextModel
 from flwr_robustcomp.strategies.core.remainders import Remainders
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.log import log_new
-from flwr_robustcomp.strategies.defence.stage import SteppedModel
-from flwr_robustcomp.strategies.defence.update import Update
 from flwr_robustcomp.strategies.flower.guards import Guard
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
@@ -52,8 +52,8 @@ from flwr_robustcomp.strategies.state import from_records, to_records
 from flwr_robustcomp.wire.flower.grids import grids_in, is_simulated
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.defence.chain import Defence
-    from flwr_robustcomp.strategies.defence.result import Correction, States
+    from flwr_robustcomp.defence.chain import Defence
+    from flwr_robustcomp.defence.result import Correction, States
 
 __all__ = ["Aggregate", "RoundResult", "Server", "StageStates", "StagedDefence"]
 

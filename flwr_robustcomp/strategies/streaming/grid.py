@@ -13,8 +13,9 @@ from dataclasses import dataclass, replace
 from flwr.app import Message
 from flwr.serverapp import Grid
 
+from flwr_robustcomp.defence.log import listed
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
+from flwr_robustcomp.strategies.report import UNAVAILABLE
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals, Pace
 from flwr_robustcomp.strategies.streaming.downloads import Downloads, kind_of
 from flwr_robustcomp.strategies.streaming.outages import RESTART_TIME, Outages

@@ -8,9 +8,9 @@ from flwr.app import Array
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from flwr_robustcomp import ConfigurationError, configured_strategy
+from flwr_robustcomp.defence import outcome
 from flwr_robustcomp.stages import Reputation
 from flwr_robustcomp.strategies import Stage, default_defence
-from flwr_robustcomp.strategies.defence import outcome
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.strategies.server_step import Momentum
 from tests.support.defended_runs import D, Run, iid, survivors_of

@@ -10,11 +10,11 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import configured_mod, configured_strategy
+from flwr_robustcomp.defence.notes import RelaxedLimits
 from flwr_robustcomp.filters.weights import MOST_SHARE
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.simulations import ClockedGrid, InProcessGrid
 from flwr_robustcomp.stages import Stage
-from flwr_robustcomp.strategies.defence.notes import RelaxedLimits
 from tests.support.effort import effort
 from tests.support.federation import noise, record, values
 

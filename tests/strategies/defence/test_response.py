@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp import Aggregator, Checkpointed, TopK
+from flwr_robustcomp.defence.stages import response
 from flwr_robustcomp.stages import NormLimit, Response
-from flwr_robustcomp.strategies.defence.stages import response
 from tests.support.defended_runs import D, Run
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import Compressor, Identity, L1Sign, TopK
 from flwr_robustcomp.compressors.ops.columns import RUN, runs_of
+from flwr_robustcomp.defence.filter_chain import NormEstimates, choose_runs, estimate_norms, misleading
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_strategy
 from flwr_robustcomp.strategies import ByzFL, RobustCompressed
-from flwr_robustcomp.strategies.defence.filter_chain import NormEstimates, choose_runs, estimate_norms, misleading
 from tests.compressors.samples import gaussian
 from tests.support.optional import needs_byzfl
 from tests.support.rounds import SAMPLING, answers, moved

@@ -10,8 +10,8 @@ from flwr.app import Array, MetricRecord
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg, FedAvgM
 
 from flwr_robustcomp import Aggregator, Arraywise, ConfigurationError, Identity, configured_strategy
+from flwr_robustcomp.defence.stages.triggers import TriggerScreen
 from flwr_robustcomp.filters.triggers import RANK, Basis, Teaching, leading_inputs, reads_images, suspicion
-from flwr_robustcomp.strategies.defence.stages.triggers import TriggerScreen
 from tests.support.any_app import App, record, values
 from tests.support.defended_runs import Run
 from tests.support.effort import effort

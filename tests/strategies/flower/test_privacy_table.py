@@ -25,8 +25,8 @@ from flwr.serverapp import strategy as new
 import flwr_robustcomp as ours
 from flwr_robustcomp import Arrivals, Checkpointed, ConfigurationError, Policy, Settings, configured_mod, configured_strategy
 from flwr_robustcomp.component import parameters_of
+from flwr_robustcomp.defence.stages.limits import NormLimit
 from flwr_robustcomp.simulations import InProcessGrid, run_server_app
-from flwr_robustcomp.strategies.defence.stages.limits import NormLimit
 from flwr_robustcomp.strategies.registry import OURS
 from tests.docs.blocks import ROOT
 from tests.support.federation import record, values

@@ -14,9 +14,9 @@ from torch import Tensor
 
 from flwr_robustcomp import CompressionMod, from_arrays, to_arrays
 from flwr_robustcomp.compressors import Identity, L1Sign
+from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import NormThreshold, Outcome, Reason, Round
-from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import further_arrays
 from tests.support.apps import minus
 from tests.support.rounds import MODEL, SAMPLING, answer, ask, moved, updates

@@ -11,8 +11,8 @@ import torch
 from flwr.app import Message, RecordDict
 
 from flwr_robustcomp.compressors import Compressor, L1Sign, Payload
+from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.filters.rules import TrimmedMean
-from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import Overflow
 from tests.compressors.samples import ALL, gaussian, rng
 

@@ -12,8 +12,8 @@ from flwr_robustcomp import (
     TrustedRoot,
     configured_strategy,
 )
+from flwr_robustcomp.defence.default import WITNESS
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.strategies.defence.default import WITNESS
 from tests.support import rooted
 from tests.support.effort import effort
 from tests.support.rooted import (
