@@ -18,7 +18,7 @@ _SHIPPED = (
     "examples/apps/numpy/robust/pyproject.toml",
     "examples/apps/numpy/robust/*/*.py",
 )
-"""Files that the command line needs outside a clone; see flwr_robustcomp/cli/examples.py."""
+"""Files that the command line needs outside a clone; see flwr_robustcomp/cli/installation.py."""
 
 
 class KernelsHook(BuildHookInterface[Any]):

@@ -26,8 +26,7 @@ from flwr_robustcomp.strategies.flower.builtin import (
     layers_of,
     sampling_of,
 )
-from flwr_robustcomp.strategies.flower.private import is_private
-from flwr_robustcomp.strategies.flower.private_settings import PRIVATE_DEFAULTS
+from flwr_robustcomp.strategies.flower.private import PRIVATE_DEFAULTS, is_private
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.strategies.protected import Protected
 from flwr_robustcomp.strategies.registry import find_strategy
@@ -146,7 +145,7 @@ def _wrap(strategy: Any, settings: Settings, options: Mapping[str, Any], *, is_r
     }
     if not isinstance(strategy, OldApiStrategy):
         return Protected(StrategyAdapter(strategy, defence.ledger, **replies), defence)
-    from flwr_robustcomp.strategies.old_api.protected_fit import OldAdapter  # noqa: PLC0415 - for the old API only
+    from flwr_robustcomp.strategies.old_api.adapter import OldAdapter  # noqa: PLC0415 - for the old API only
 
     return strategies.OldStrategy.around(OldAdapter(strategy, defence.ledger, **replies), defence)
 
@@ -155,7 +154,7 @@ def _wrap_named(stock: Any, settings: Settings, options: Mapping[str, Any]) -> P
     """Wrap the Flower strategy that the run config names, with the sampling, metrics and configs of the app's ``stock``."""
     is_old = isinstance(stock, OldApiStrategy)
     if is_old:
-        from flwr_robustcomp.strategies.old_api.protected_fit import metrics_functions_of  # noqa: PLC0415 - as above
+        from flwr_robustcomp.strategies.old_api.adapter import metrics_functions_of  # noqa: PLC0415 - as above
 
         metrics = metrics_functions_of(stock)
     else:

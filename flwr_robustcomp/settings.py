@@ -25,7 +25,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.roster import is_inline
 from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, RobustCompressed, TrustedRoot
-from flwr_robustcomp.strategies.flower.by_share import SHARE
+from flwr_robustcomp.strategies.flower.builtin import SHARE
 from flwr_robustcomp.strategies.names import spelled_out
 from flwr_robustcomp.strategies.registry import (
     STEPS,

@@ -22,9 +22,7 @@ Examples
 
 from __future__ import annotations
 
-from flwr_robustcomp.defence.context import RunContext
 from flwr_robustcomp.defence.default import default_defence
-from flwr_robustcomp.defence.notes import Directions
 from flwr_robustcomp.defence.root.judge import Judge
 from flwr_robustcomp.defence.root.witness import RootWitness
 from flwr_robustcomp.defence.stage import Stage
@@ -39,7 +37,7 @@ from flwr_robustcomp.defence.stages.reputation import Reputation
 from flwr_robustcomp.defence.stages.response import Response
 from flwr_robustcomp.defence.stages.size_fading import SizeFading
 from flwr_robustcomp.defence.stages.triggers import TriggerScreen
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.survivors import Directions, RunContext, Survivors
 
 __all__ = [
     "ArrayLimit",

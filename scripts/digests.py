@@ -12,10 +12,10 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor, CrossPolytope, Drive, LowRank, Payload
-from flwr_robustcomp.compressors.ops.columns import energies_of_runs
-from flwr_robustcomp.compressors.ops.hadamard import rotate
-from flwr_robustcomp.compressors.ops.norms import magnitudes, squares, vector_norm
+from flwr_robustcomp.compressors.columns import energies_of_runs
 from flwr_robustcomp.filters import FILTERS, chain
+from flwr_robustcomp.ops.hadamard import rotate
+from flwr_robustcomp.ops.norms import magnitudes, squares, vector_norm
 from flwr_robustcomp.randomness import generator
 from tests.support.parts.compressors import TYPICAL
 from tests.support.parts.vectors import known

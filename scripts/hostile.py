@@ -26,7 +26,7 @@ from torch import Tensor
 
 from flwr_robustcomp import from_arrays, to_arrays, wire
 from flwr_robustcomp.compressors import L1Sign
-from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Decompressed
 from flwr_robustcomp.wire.flower import assume_identity

@@ -26,7 +26,7 @@ from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.simulations import Scenario, attacks, problems
 from flwr_robustcomp.simulations.attacks import COLLUSIONS
 from flwr_robustcomp.simulations.problems import PROBLEMS
-from flwr_robustcomp.simulations.scenario.attack_names import ATTACK_ALIASES
+from flwr_robustcomp.simulations.scenario.scenario import ATTACK_ALIASES
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import Arrivals, Policy, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import _RANGES, FLOWER_STRATEGIES, NEED_CLIENTS

@@ -74,7 +74,7 @@ def _identity() -> None:
 @pytest.fixture(autouse=True)
 def seeded_noise(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let Flower's privacy noise follow NumPy's seed, as in plain Flower. The tests of its secrecy override this fixture."""
-    monkeypatch.setattr("flwr_robustcomp.wire.flower.noise.secret_gaussians", np.random.standard_normal)
+    monkeypatch.setattr("flwr_robustcomp.wire.flower.privacy.secret_gaussians", np.random.standard_normal)
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -53,7 +53,7 @@ note("client")
 
 from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.observers.watch.answers import view_of
-from flwr_robustcomp.observers.watch.panels import panels_of
+from flwr_robustcomp.observers.watch.server import panels_of
 from flwr_robustcomp.observers.watch.watched import Watched
 flwr_robustcomp.Settings().make_strategy()
 Recorder(sys.argv[1])(flwr_robustcomp.RoundReport(1))

@@ -34,7 +34,7 @@ from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
 from flwr_robustcomp.strategies import default_defence
-from flwr_robustcomp.strategies.monitoring.patience import Patience
+from flwr_robustcomp.strategies.monitoring.history import Patience
 
 Fields = dict[str, Any]
 

@@ -22,8 +22,8 @@ from flwr_robustcomp.compressors import (
     TernGrad,
     TopK,
 )
-from flwr_robustcomp.compressors.ops.buckets import in_bucket
-from flwr_robustcomp.compressors.ops.hadamard import largest_block, unrotate
+from flwr_robustcomp.compressors.coding.buckets import in_bucket
+from flwr_robustcomp.ops.hadamard import largest_block, unrotate
 
 __all__ = ["Upward", "forge", "longest"]
 

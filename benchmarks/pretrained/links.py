@@ -33,7 +33,7 @@ from benchmarks.harness.usage import Usage
 from benchmarks.pretrained.apps import APPS, RESULTS, append_run, read_runs
 from benchmarks.pretrained.training import FIRST_SEED
 from flwr_robustcomp.simulations import run_scenario
-from flwr_robustcomp.simulations.report.link_time import Saving, saving
+from flwr_robustcomp.simulations.report.trial_results import Saving, saving
 from flwr_robustcomp.simulations.trial.plan import plan
 
 APP, NODES = APPS["resnet18"], 3

@@ -36,9 +36,8 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.attacks import ATTACKS, AttackerData, Collusion, HiddenAscent
-from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
+from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, SizeClaim
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
-from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.scenario.setup import knowledge_of
 
 Evaluate = Callable[[int, ArrayRecord], Any]

@@ -1,4 +1,4 @@
-"""Read CSV files exported by spreadsheets, with any common encoding, delimiter and decimal mark, titles and empty rows."""
+"""Read CSV files as spreadsheets export them, and write CSV that they show as it is."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ __all__ = [
     "Table",
     "bare_numbers",
     "column_key",
+    "csv_text",
     "is_missing",
     "is_number",
     "non_numbers",
@@ -350,3 +351,19 @@ def _proven_mark(votes: Counter[str], margin: int = 0) -> str:
     if abs(lead) <= margin:
         return ""
     return "." if lead > 0 else ","
+
+
+_FORMULA = re.compile(r"\s*[=+\-@]")
+_SIGNED_FIGURE = re.compile(r"[+-]\d[\d.,]*(e[+-]\d+)?( ± [\d.,]+(e[+-]\d+)?)?[\d.\s±%]*")
+
+
+def csv_text(rows: Iterable[Iterable[str]]) -> str:
+    """Return the rows as CSV (RFC 4180). Text that looks like a formula gets a leading apostrophe."""
+    out = io.StringIO(newline="")
+    csv.writer(out).writerows(map(_cell, row) for row in rows)
+    return out.getvalue()
+
+
+def _cell(text: str) -> str:
+    text = text.replace("\u202f", " ")
+    return f"'{text}" if _FORMULA.match(text) and not _SIGNED_FIGURE.fullmatch(text) else text

@@ -17,8 +17,7 @@ import xxhash
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from flwr.serverapp.strategy import Strategy
 
-from flwr_robustcomp.checkpoints.aliases import Origins, is_stateless
-from flwr_robustcomp.checkpoints.values import Decoder, Encoder
+from flwr_robustcomp.checkpoints.values import Decoder, Encoder, Origins, is_stateless
 from flwr_robustcomp.errors import ConfigurationError, in_words, printable
 from flwr_robustcomp.strategies.flower.builtin import is_of_the_app, is_overridden, is_plain, is_user_code, layers_of
 from flwr_robustcomp.strategies.protected import Protected

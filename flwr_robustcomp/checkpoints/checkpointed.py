@@ -13,9 +13,9 @@ from flwr.serverapp.strategy import Result, Strategy
 
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.app_variables import AppVariables
+from flwr_robustcomp.checkpoints.experiment import settings_of
 from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates
 from flwr_robustcomp.checkpoints.run import CheckpointedRun, Options
-from flwr_robustcomp.checkpoints.settings import settings_of
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.flower.stateful import stateful

@@ -14,13 +14,12 @@ from flwr_robustcomp._internal.files import make_private
 from flwr_robustcomp._internal.metric_names import main_metrics, numbers_in
 from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE, read_history
-from flwr_robustcomp.checkpoints.kept import KeptRounds, earlier_snapshot
-from flwr_robustcomp.checkpoints.recovery import read_latest
+from flwr_robustcomp.checkpoints.kept import KeptRounds, earlier_snapshot, read_latest
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, model_in
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.strategies.progress.tracker import ProgressState
 from flwr_robustcomp.strategies.state import from_records
-from flwr_robustcomp.wire.model_file import write_npz, write_safetensors
+from flwr_robustcomp.wire.npy import write_npz, write_safetensors
 
 __all__ = ["Exported", "export_model"]
 

@@ -1,20 +1,44 @@
-"""`KeptRounds`, the checkpoints of earlier rounds that a run can go back to."""
+"""The earlier rounds in a checkpoint's folder: kept, recovered after damage, or abandoned by a rollback."""
 
 from __future__ import annotations
 
+import contextlib
+import itertools
+import json
 import os
 import re
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from flwr_robustcomp._internal.files import PRIVATE_FILE, open_regular, replacing, sync_folder
+from flwr_robustcomp._internal.files import PRIVATE_FILE, PRIVATE_FOLDER, open_own, open_regular, replacing, sync_folder
+from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.checkpoints.fields import damaged
-from flwr_robustcomp.checkpoints.snapshot import Snapshot, read_snapshot
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.checkpoints.history import HISTORY_FILE, has_training
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot
+from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.strategies.observer import EVENTS_FILE
+from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["KeptRounds", "copy_file", "earlier_snapshot", "latest_by", "link_file", "most_promised", "thinned"]
+__all__ = [
+    "KeptRounds",
+    "advising_rollback",
+    "command_line",
+    "copy_aside",
+    "copy_file",
+    "earlier_snapshot",
+    "latest_by",
+    "link_file",
+    "most_promised",
+    "newest_whole",
+    "note_rollback",
+    "read_latest",
+    "root_of",
+    "seen_from",
+    "thinned",
+]
 
 
 @dataclass(frozen=True)
@@ -120,3 +144,107 @@ def copy_file(source: Path, target: Path) -> None:
         shutil.copyfileobj(reader, writer)
         writer.flush()
         os.fsync(writer.fileno())
+
+
+def command_line(folder: Path, to: int | None, without: Iterable[int | str]) -> str:
+    """Return the shell command that calls `roll_back` with these arguments."""
+    words = ["robustcomp", "rollback", str(folder.absolute())]
+    if to is not None:
+        words += ["--to", str(to)]
+    for node in without:
+        words += ["--without", str(node)]
+    return shell_command(*words)
+
+
+def newest_whole(folder: Path) -> Snapshot | None:
+    """Return the latest of a folder's checkpoints that can be read; None if there is none."""
+    kept = KeptRounds(folder)
+    for path in (folder / CHECKPOINT_FILE, *map(kept.path, reversed(kept.rounds()))):
+        with contextlib.suppress(ConfigurationError):
+            if (snapshot := read_snapshot(path)) is not None:
+                return snapshot
+    return None
+
+
+@contextmanager
+def advising_rollback(folder: Path) -> Iterator[None]:
+    """Add to the error of a damaged file the command that goes on from the newest whole checkpoint, if there is one."""
+    try:
+        yield
+    except ConfigurationError as error:
+        snapshot = newest_whole(folder)
+        if snapshot is None:
+            raise
+        command = command_line(folder, snapshot.round_, ())
+        raise ConfigurationError(f"{error}; to go on from round {snapshot.round_}, run: {command}") from error
+
+
+def read_latest(folder: Path) -> Snapshot | None:
+    """Return a folder's latest checkpoint; None only if no run has trained there, else `ConfigurationError`."""
+    with advising_rollback(folder):
+        snapshot = read_snapshot(folder / CHECKPOINT_FILE)
+        if snapshot is None and (KeptRounds(folder).rounds() or has_training(folder / HISTORY_FILE)):
+            raise ConfigurationError(
+                f"checkpoint must be whole, got {str(folder)!r} with a run's files but no {CHECKPOINT_FILE}: "
+                "give a new run its own folder"
+            )
+    return snapshot
+
+
+_UNFINISHED = "abandoned.part"
+
+
+def copy_aside(folder: Path, latest: Path, further: Iterable[Path]) -> Path:
+    """Copy a folder's history, ``latest`` checkpoint and ``further`` files to a new subfolder, and return that.
+
+    Files that are gone are passed over. The subfolder gets its name once it is whole.
+
+    Raises `ConfigurationError` if it cannot be written; the folder is then as it was.
+    """
+    names = (folder / f"abandoned-{number}" for number in itertools.count(1))
+    aside = next(name for name in names if not name.exists())
+    copy = folder / _UNFINISHED
+    shutil.rmtree(copy, ignore_errors=True)  # a crash has left it
+    try:
+        copy.mkdir(PRIVATE_FOLDER)
+        if (folder / HISTORY_FILE).exists():
+            copy_file(folder / HISTORY_FILE, copy / HISTORY_FILE)  # the only file that changes in place
+        for name, path in ({CHECKPOINT_FILE: latest} | {path.name: path for path in further}).items():
+            if path.exists():
+                link_file(path, copy / name)
+        sync_folder(copy)
+        copy = copy.replace(aside)
+        sync_folder(folder)
+    except OSError as error:
+        shutil.rmtree(copy, ignore_errors=True)
+        raise ConfigurationError(f"folder must be writable, got {str(folder)!r}: {error.strerror}") from error
+    return aside
+
+
+def root_of(folder: Path) -> Path:
+    """Return the resolved folder in which a run began: ``folder`` itself, unless that holds abandoned rounds."""
+    root = folder.resolve()
+    while re.fullmatch("abandoned-[0-9]+", root.name) and any(root.parent.glob("checkpoint.*")):
+        root = root.parent
+    return root
+
+
+def seen_from(folder: Path, record_folders: Iterable[Path]) -> tuple[str, ...]:
+    """Return paths relative to a checkpoint's folder, so that they hold if both move. One on another drive stays absolute."""
+    root, paths = root_of(folder), [path.resolve() for path in record_folders]
+    return tuple(os.path.relpath(path, root) if path.drive == root.drive else str(path) for path in paths)
+
+
+def note_rollback(
+    folder: Path, record_folders: Iterable[str], to: int, identity: str, branch: str, without: Sequence[str]
+) -> None:
+    """Tell each record that the run ``identity`` went back ``to`` a round, to go on as ``branch`` ``without`` some sites."""
+    line = json.dumps({"event": "rollback", "round": to, "identity": identity, "branch": branch, "without": without})
+    for name in record_folders:
+        path = Path(os.path.normpath(root_of(folder) / name), EVENTS_FILE)
+        try:
+            path.stat()  # a checkpoint may name any folder, so only a record's own file is written
+            with open_own(path, append=True) as file:
+                file.write(f"\n{line}\n".encode())  # a killed run may have left half a line
+        except (OSError, ValueError) as error:
+            LOG.warning("The record counts the abandoned rounds until the next start: %s", printable(str(error), 1000))

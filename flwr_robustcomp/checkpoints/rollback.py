@@ -14,20 +14,16 @@ from pydantic import BaseModel, Field, NonNegativeInt
 
 from flwr_robustcomp._internal.files import make_private
 from flwr_robustcomp._internal.user_files import user_path
-from flwr_robustcomp.checkpoints.abandoned import copy_aside
 from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Mark, read_history
-from flwr_robustcomp.checkpoints.kept import KeptRounds, earlier_snapshot
+from flwr_robustcomp.checkpoints.kept import KeptRounds, copy_aside, earlier_snapshot, newest_whole, note_rollback, read_latest
 from flwr_robustcomp.checkpoints.lock import locked
-from flwr_robustcomp.checkpoints.notices import note_rollback
-from flwr_robustcomp.checkpoints.recovery import newest_whole, read_latest
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
 from flwr_robustcomp.checkpoints.spending import carry_spending, ledger_path
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.roster import node_key
-from flwr_robustcomp.strategies.nodes.directory import Exclusion
-from flwr_robustcomp.strategies.nodes.sites import KnownSites
+from flwr_robustcomp.strategies.nodes.directory import Exclusion, KnownSites
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["Position", "Rollback", "amend", "roll_back", "tidy_up"]

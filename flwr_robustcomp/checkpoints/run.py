@@ -18,16 +18,37 @@ from flwr.serverapp.strategy import Result, Strategy
 
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.checkpoints.app_variables import AppVariables
-from flwr_robustcomp.checkpoints.experiment import STRUCTURE, Experiment, differing, experiment_of, refusal
+from flwr_robustcomp.checkpoints.experiment import (
+    STRUCTURE,
+    Experiment,
+    changes_since,
+    differing,
+    experiment_of,
+    refusal,
+    settings_of,
+)
 from flwr_robustcomp.checkpoints.history import HISTORIES, HISTORY_FILE, Entry, Mark, append_history
-from flwr_robustcomp.checkpoints.kept import KeptRounds, earlier_snapshot, latest_by, link_file, most_promised
+from flwr_robustcomp.checkpoints.kept import (
+    KeptRounds,
+    command_line,
+    earlier_snapshot,
+    latest_by,
+    link_file,
+    most_promised,
+    seen_from,
+)
 from flwr_robustcomp.checkpoints.lock import locked
-from flwr_robustcomp.checkpoints.notices import seen_from
-from flwr_robustcomp.checkpoints.recovery import command_line
-from flwr_robustcomp.checkpoints.replay import AGGREGATE, EARLIER_MODELS, Replay
-from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates, Resumption, find_resumption, name_of, restore_strategy
+from flwr_robustcomp.checkpoints.resumption import (
+    AGGREGATE,
+    EARLIER_MODELS,
+    KeepsNodeStates,
+    Replay,
+    Resumption,
+    find_resumption,
+    name_of,
+    restore_strategy,
+)
 from flwr_robustcomp.checkpoints.rollback import Rollback, amend, tidy_up
-from flwr_robustcomp.checkpoints.settings import changes_since, settings_of
 from flwr_robustcomp.checkpoints.snapshot import Snapshot, model_in, write_snapshot
 from flwr_robustcomp.checkpoints.spending import PrivacyLedger, open_ledger
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -38,8 +59,7 @@ from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.strategies.flower.private import PRIVATE, accountant_of
 from flwr_robustcomp.strategies.flower.stateful import has_foreign_moments, stateful
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
-from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, ask_remaining
-from flwr_robustcomp.strategies.nodes.trainings import training_on
+from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, ask_remaining, training_on
 from flwr_robustcomp.strategies.observer import MetricNames
 from flwr_robustcomp.strategies.progress.tracker import Progress
 from flwr_robustcomp.strategies.protected import Protected, server_of

@@ -13,8 +13,8 @@ from flwr.app import ConfigRecord, RecordDict
 from pydantic import BaseModel, NonNegativeInt, ValidationError
 
 from flwr_robustcomp._internal.files import PRIVATE_FILE, open_regular, replacing, sync_folder
-from flwr_robustcomp.checkpoints.abandoned import root_of
 from flwr_robustcomp.checkpoints.fields import damaged
+from flwr_robustcomp.checkpoints.kept import root_of
 from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot
 from flwr_robustcomp.component import one_line

@@ -15,15 +15,14 @@ from rich import box
 from rich.table import Table
 
 from flwr_robustcomp.cli import console
-from flwr_robustcomp.cli.assignments import assignments, toml_value
-from flwr_robustcomp.cli.console import say
+from flwr_robustcomp.cli.console import assignments, say, toml_value
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.defence.default import WITNESS, parse_chain
-from flwr_robustcomp.defence.root.trusted_root import TrustedRoot
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies import RobustCompressed
+from flwr_robustcomp.strategies.root import TrustedRoot
 from flwr_robustcomp.theory.advice import Advice, advise
 from flwr_robustcomp.theory.catalogue import label
 from flwr_robustcomp.theory.coverage import Coverage, shortfall

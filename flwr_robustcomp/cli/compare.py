@@ -1,10 +1,11 @@
-"""`robustcomp compare`: run suites (grids of simulation settings) and compare their results."""
+"""`robustcomp compare`, and `demo` and `reproduce`, which run the bundled comparisons."""
 
 from __future__ import annotations
 
 import importlib.util
 import sys
 from collections.abc import Mapping, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,7 +14,6 @@ from rich.table import Table
 
 from flwr_robustcomp._internal.heap import freeze_imports
 from flwr_robustcomp.cli import console
-from flwr_robustcomp.cli.assignments import assignments
 from flwr_robustcomp.cli.console import (
     BOARD,
     DRY_RUN,
@@ -21,6 +21,7 @@ from flwr_robustcomp.cli.console import (
     SET,
     VERBOSE,
     Bar,
+    assignments,
     at_least,
     checking,
     cores,
@@ -30,15 +31,15 @@ from flwr_robustcomp.cli.console import (
     speak,
     telling,
 )
-from flwr_robustcomp.cli.examples import or_example
-from flwr_robustcomp.errors import require
+from flwr_robustcomp.cli.installation import or_example, requirement, shipped
+from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 
 if TYPE_CHECKING:
     from flwr_robustcomp.simulations.comparison.compare import Finding
-    from flwr_robustcomp.simulations.runs.reuse import Reuse
+    from flwr_robustcomp.simulations.runs.sweep import Reuse
     from flwr_robustcomp.simulations.scenario.suite import Group, SuiteCell
 
-__all__ = ["compare_command"]
+__all__ = ["compare_command", "demo_command", "reproduce_command"]
 
 
 def compare_command(
@@ -61,8 +62,7 @@ def compare_command(
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.records.redaction import check_arguments
     from flwr_robustcomp.simulations.runs.quiet import quiet_flower
-    from flwr_robustcomp.simulations.runs.reuse import Reuse
-    from flwr_robustcomp.simulations.runs.sweep import SweepError
+    from flwr_robustcomp.simulations.runs.sweep import Reuse, SweepError
 
     speak(quiet=quiet, verbose=verbose)
     import_from_here()
@@ -103,7 +103,7 @@ def compare_command(
 
 
 def _write_report(out: Path, reuse: Reuse) -> None:
-    from flwr_robustcomp.observers.charts.library import NO_ADDRESS_SPACE, can_draw
+    from flwr_robustcomp.observers.charts.canvas import NO_ADDRESS_SPACE, can_draw
     from flwr_robustcomp.simulations.report import PAPER_FOLDER, report_for_paper
 
     say("", *reuse.summary(out))
@@ -145,7 +145,7 @@ def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> 
 
 
 def _table(finding: Finding, byzantine: int, attack: str) -> Table:
-    from flwr_robustcomp.simulations.comparison.summary import format_metric, format_seconds
+    from flwr_robustcomp.simulations.comparison.compare import format_metric, format_seconds
     from flwr_robustcomp.simulations.records.caveats import MARK
 
     nodes, timed = finding.nodes, any(row.seconds is not None for row in finding.rows)
@@ -171,3 +171,93 @@ def _table(finding: Finding, byzantine: int, attack: str) -> Table:
         if _setting(group) == (byzantine, attack):
             table.add_row(group.strategy, group.compressor, f"failed{MARK}")
     return table
+
+
+_NEEDS = ("flwr_datasets", "jinja2", "sklearn", "vl_convert")
+
+
+def demo_command(
+    out: Annotated[Path, typer.Option(help="Folder for the report and the record.")] = Path("out/demo"),
+    changes: Annotated[list[str] | None, SET] = None,
+    quiet: Annotated[bool, QUIET] = False,
+) -> None:
+    """Train a ResNet under attack with the default defence, FedAvg and two other defences, and write an HTML report."""
+    speak(quiet=quiet)
+    if not all(map(find_spec, _NEEDS)):
+        wanted = requirement("demo") or "PATH_TO_CLONE_OR_WHEEL[demo]"
+        raise ConfigurationError(f'the demo needs data and charts: pip install "{wanted}"')
+    suite = shipped("examples/demo.toml")
+    say(f"Running {suite}")
+    compare_command([suite], out=out, jobs=1, changes=changes, quiet=quiet)
+
+
+def reproduce_command(
+    figure: Annotated[str, typer.Argument(help="figure1, figure2, figure3 or figure4.")],
+    runs: Annotated[
+        int | None, typer.Option(help="Runs to average; by default 20, or 1 for figure4.", callback=at_least(1))
+    ] = None,
+    rounds: Annotated[
+        int | None, typer.Option(help="Rounds of each run; by default 200, or 40 for figure4.", callback=at_least(1))
+    ] = None,
+    seed: Annotated[int, typer.Option(help="Seed of the first run.", callback=at_least(0))] = 0,
+    jobs: Annotated[
+        int | None, typer.Option(help="Parallel runs; by default one per core, or 1 for figure4.", callback=at_least(1))
+    ] = None,
+    data_dir: Annotated[Path | None, typer.Option(help="Folder of MNIST's files, for figure4.")] = None,
+    byzantine: Annotated[int | None, typer.Option(help="5, 10 or 20: figure4 with this count only.")] = None,
+    panel: Annotated[str | None, typer.Option(help="a, b or c: figure4 with this panel only.")] = None,
+    recommended: Annotated[bool, typer.Option("--recommended", help="Add the plugin's default defence.")] = False,
+    out: Annotated[Path, typer.Option(help="Folder for FIGURE.png, FIGURE.json and the record.")] = Path("out/figures"),
+    quiet: Annotated[bool, QUIET] = False,
+    verbose: Annotated[bool, VERBOSE] = False,
+) -> None:
+    """Reproduce one of the paper's figures."""
+    from flwr_robustcomp.simulations.paper.figure4 import PANELS, reproduce_figure4
+    from flwr_robustcomp.simulations.paper.figures import FIGURES, PAIRS, reproduce
+    from flwr_robustcomp.simulations.records.resolved import in_words
+
+    speak(quiet=quiet, verbose=verbose)
+    known = (*FIGURES, "figure4")
+    require_one_of(known, "figure", figure)
+    network = figure == "figure4"
+    runs = runs if runs is not None else 1 if network else 20
+    rounds = rounds if rounds is not None else 40 if network else 200
+    require(network or data_dir is None, "data-dir", data_dir, "given with figure4 only")
+    pairs = [pair for pair in PAIRS if byzantine in (None, pair[0])]
+    require(bool(pairs) and (network or byzantine is None), "byzantine", byzantine, "5, 10 or 20, given with figure4 only")
+    panels = [candidate for letter, candidate in zip("abc", PANELS, strict=True) if panel in (None, letter)]
+    require(bool(panels) and (network or panel is None), "panel", panel, "a, b or c, given with figure4 only")
+    finished = telling(lambda scenario: in_words(scenario.model_dump()), verbose=verbose)
+    with interruptible(out), Bar(figure, runs * rounds) as bar:
+
+        def advance(done: int, total: int) -> None:
+            bar.advance(done, total=total)
+
+        if network:
+            verdict = reproduce_figure4(
+                out,
+                data_dir=data_dir,
+                runs=runs,
+                rounds=rounds,
+                seed=seed,
+                jobs=1 if jobs is None else jobs,
+                pairs=pairs,
+                panels=panels,
+                recommended=recommended,
+                advance=advance,
+                finished=finished,
+            )
+        else:
+            verdict = reproduce(
+                figure,
+                out,
+                runs=runs,
+                rounds=rounds,
+                seed=seed,
+                jobs=cores() if jobs is None else jobs,
+                recommended=recommended,
+                advance=advance,
+                finished=finished,
+            )
+    console.out.print(verdict, highlight=False, soft_wrap=True)
+    console.out.print(f"  {out / figure}.png, {out / figure}.json", highlight=False, soft_wrap=True)

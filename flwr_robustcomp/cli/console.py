@@ -1,14 +1,18 @@
-"""Output, error handling and progress for all commands."""
+"""Options, output, error handling and progress for all commands."""
 
 from __future__ import annotations
 
 import atexit
+import codecs
 import gc
+import io
 import logging
 import os
+import re
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+import unicodedata
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Self
@@ -20,8 +24,7 @@ from rich.segment import Segment
 from rich.text import Text
 from typer.core import TyperCommand
 
-from flwr_robustcomp._internal.user_files import user_path
-from flwr_robustcomp.cli.encoding import substitute_missing_characters
+from flwr_robustcomp._internal.user_files import parse_toml, user_path
 from flwr_robustcomp.errors import ConfigurationError, in_words, printable, require, user_place
 
 if TYPE_CHECKING:
@@ -39,6 +42,7 @@ __all__ = [
     "VERBOSE",
     "Bar",
     "Command",
+    "assignments",
     "at_least",
     "checking",
     "cores",
@@ -50,8 +54,45 @@ __all__ = [
     "out",
     "say",
     "speak",
+    "substitute_missing_characters",
     "telling",
+    "toml_value",
 ]
+
+_HANDLER = "robustcomp.substitute"
+_SUBSTITUTES = {
+    "\N{DAGGER}": "!",
+    "\N{PLUS-MINUS SIGN}": "+/-",
+    "\N{MULTIPLICATION SIGN}": "x",
+    "\N{EN DASH}": "-",
+    "\N{MIDDLE DOT}": "-",
+    "\N{LESS-THAN OR EQUAL TO}": "<=",
+    "\N{GREATER-THAN OR EQUAL TO}": ">=",
+    "\N{HORIZONTAL ELLIPSIS}": "...",
+}
+
+
+def substitute_missing_characters() -> None:
+    """Make stdout and stderr write ASCII for the symbols that they cannot encode, and escape any other such character."""
+    codecs.register_error(_HANDLER, _substitute)
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors=_HANDLER)
+
+
+def _substitute(error: UnicodeError) -> tuple[str, int]:
+    if not isinstance(error, UnicodeEncodeError):
+        raise error
+    return "".join(map(_in_ascii, error.object[error.start : error.end])), error.end
+
+
+def _in_ascii(character: str) -> str:
+    if unicodedata.category(character) == "Zs":
+        return " "
+    if unicodedata.name(character, "").startswith("BOX DRAWINGS"):  # the trees of a strategy's summary
+        return "-"
+    return _SUBSTITUTES.get(character, ascii(character)[1:-1])
+
 
 BOARD = typer.Option("--tensorboard", help="Folder for TensorBoard's curves as well.")
 SET = typer.Option("--set", help="KEY=VALUE in the place of the file's, such as rounds=3 or strategy.trim=2; repeatable.")
@@ -160,7 +201,7 @@ def _speak_again() -> None:
 
 def telling(name: Callable[[Scenario], str], *, verbose: bool) -> Finished:
     """Return a callback that prints each finished run's name and final metric; it prints nothing unless ``verbose``."""
-    from flwr_robustcomp.simulations.comparison.summary import format_metric
+    from flwr_robustcomp.simulations.comparison.compare import format_metric
 
     def finished(scenario: Scenario, record: RoundRecord) -> None:
         from flwr_robustcomp.simulations.scenario.setup import metric_of
@@ -245,3 +286,36 @@ class Bar:
             self._logged = time.monotonic()
             (task,) = self._progress.tasks
             _err.print(f"{task.description}: {task.percentage:.0f}% ({task.completed}/{task.total})", soft_wrap=True)
+
+
+def assignments(option: str, given: Sequence[str]) -> dict[str, Any]:
+    """Parse the values of a repeated KEY=VALUE option into a dict.
+
+    Raises
+    ------
+    ConfigurationError
+        If an item is not KEY=VALUE, or its value is not TOML. The message names the option.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.cli.console import assignments
+    >>> assignments("set", ["rounds=3", "attack=sign-flip"])
+    {'rounds': 3, 'attack': 'sign-flip'}
+    """
+    values = {}
+    for item in given:
+        key, sign, value = item.partition("=")
+        if not sign or not key.strip():
+            raise ConfigurationError(f"{option} must be KEY=VALUE, got {item!r}")
+        values[key.strip()] = toml_value(option, value)
+    return values
+
+
+def toml_value(field: str, text: str) -> Any:
+    """Parse a TOML value; a bare word, such as a name or a path, is read as a string. ``field`` names the option in errors."""
+    try:
+        return parse_toml(f"value = {text}")["value"]
+    except ValueError as error:
+        if re.fullmatch(r"[\w.:+~/\\-][^=\n]*", text.strip()):
+            return text.strip()
+        raise ConfigurationError(f"{field} must be a TOML value, got {printable(text, 80)!r}: {error}") from error

@@ -12,9 +12,7 @@ from typing import Annotated
 import typer
 
 from flwr_robustcomp.cli.console import QUIET, say, speak
-from flwr_robustcomp.cli.examples import shipped
-from flwr_robustcomp.cli.flower_run import flower_run
-from flwr_robustcomp.cli.origin import requirement
+from flwr_robustcomp.cli.installation import flower_run, requirement, shipped
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.wire.flower import flower_version
 

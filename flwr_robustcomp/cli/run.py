@@ -11,13 +11,13 @@ from rich.table import Table
 
 from flwr_robustcomp._internal.heap import freeze_imports
 from flwr_robustcomp.cli import console
-from flwr_robustcomp.cli.assignments import assignments
 from flwr_robustcomp.cli.console import (
     BOARD,
     DRY_RUN,
     QUIET,
     SET,
     Bar,
+    assignments,
     at_least,
     checking,
     import_from_here,
@@ -26,12 +26,12 @@ from flwr_robustcomp.cli.console import (
     say,
     speak,
 )
-from flwr_robustcomp.cli.examples import or_example
+from flwr_robustcomp.cli.installation import or_example
 from flwr_robustcomp.errors import require, require_one_of
 
 if TYPE_CHECKING:
     from flwr_robustcomp.observers.records.record import RoundRecord
-    from flwr_robustcomp.observers.records.traffic import Volume
+    from flwr_robustcomp.observers.records.round_record import Volume
     from flwr_robustcomp.simulations.scenario import Scenario
 
 __all__ = ["run"]
@@ -58,26 +58,29 @@ def run(
 ) -> None:
     """Run a simulation."""
     from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
-    from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
-    from flwr_robustcomp.observers.records.presence import simulating
+    from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves, simulating
     from flwr_robustcomp.observers.records.record import Recorder
+    from flwr_robustcomp.observers.records.round_record import volume
     from flwr_robustcomp.observers.records.tensorboard import tensorboard
-    from flwr_robustcomp.observers.records.traffic import volume
-    from flwr_robustcomp.simulations.comparison.summary import format_metric, format_seconds
+    from flwr_robustcomp.simulations.comparison.compare import format_metric, format_seconds
     from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
     from flwr_robustcomp.simulations.records.caveats import caveats_of
-    from flwr_robustcomp.simulations.records.cell_index import check_folder, in_words
-    from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
     from flwr_robustcomp.simulations.records.first_round import Probe
     from flwr_robustcomp.simulations.records.inputs import RunFiles
-    from flwr_robustcomp.simulations.records.provenance import note_start
-    from flwr_robustcomp.simulations.records.resolved import as_begun, as_checkpointed, lost_by_checkpoint
+    from flwr_robustcomp.simulations.records.provenance import COSTS_FILE, Meter, note_start
+    from flwr_robustcomp.simulations.records.resolved import (
+        as_begun,
+        as_checkpointed,
+        check_folder,
+        in_words,
+        lost_by_checkpoint,
+    )
     from flwr_robustcomp.simulations.records.run_index import Evidence, RunIndex
     from flwr_robustcomp.simulations.runs.run import Engine, run_scenario
     from flwr_robustcomp.simulations.scenario import Scenario
-    from flwr_robustcomp.simulations.scenario.location import located
-    from flwr_robustcomp.simulations.scenario.reach import check_reach
+    from flwr_robustcomp.simulations.scenario.files import located
     from flwr_robustcomp.simulations.scenario.setup import check_components, make_problem
+    from flwr_robustcomp.simulations.scenario.unused import check_reach
 
     speak(quiet=quiet, verbose=verbose)
     import_from_here()
@@ -186,9 +189,9 @@ def run(
 
 def _findings(records: list[RoundRecord]) -> list[str]:
     """Return the lines of the table of broken and unusual nodes."""
-    from flwr_robustcomp.defence.log import node_label
-    from flwr_robustcomp.observers.records.findings import findings_in
+    from flwr_robustcomp.defence.measurements import node_label
     from flwr_robustcomp.observers.records.record import node_names
+    from flwr_robustcomp.observers.records.round_record import findings_in
     from flwr_robustcomp.strategies.finding import table
 
     names = node_names(records)
@@ -215,7 +218,7 @@ def _traffic(volume: Volume) -> str:
 
 def _rounds_table(metric: str, records: list[RoundRecord]) -> Table:
     """Return a table of about ten evenly spaced rounds of a run: the metric, kept and dropped updates, and traffic."""
-    from flwr_robustcomp.simulations.comparison.summary import format_metric, format_seconds
+    from flwr_robustcomp.simulations.comparison.compare import format_metric, format_seconds
 
     table = Table("round", metric, "kept", "trimmed", "rejected", "threshold", "delta", "bytes up", "bytes down")
     if timed := records[-1].get("virtual_seconds") is not None:

@@ -1,8 +1,12 @@
-"""`robustcomp sites`: print and export the accounts of a recorded run, site by site."""
+"""`robustcomp sites` and `roster`: the accounts of a run's sites, and a roster drafted from them."""
 
 from __future__ import annotations
 
 import json
+import math
+import re
+import statistics
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any
@@ -11,15 +15,17 @@ import typer
 from rich import filesize
 from rich.table import Column, Table
 
-from flwr_robustcomp._internal.csv_text import csv_text
 from flwr_robustcomp._internal.files import replace_file
+from flwr_robustcomp._internal.tables import csv_text
 from flwr_robustcomp.cli.console import out, say
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.observers.records.record import RoundRecord, node_names
 from flwr_robustcomp.observers.records.site_table import SiteAccount, site_accounts
 from flwr_robustcomp.observers.records.state import RunState, read_runs
+from flwr_robustcomp.roster import PARTITION, quoted
 from flwr_robustcomp.wire.privacy import Spent
 
-__all__ = ["sites_command"]
+__all__ = ["roster_command", "sites_command"]
 
 _UNKNOWN = "-"
 
@@ -104,3 +110,51 @@ def _as_csv(sites: Sequence[SiteAccount]) -> bytes:
     rows = [_exported(site) | {"reasons": _reasons(site)} for site in sites]
     cells = [["" if value is None else str(value) for value in row.values()] for row in rows]
     return csv_text([list(_exported(SiteAccount())), *cells]).encode()
+
+
+_HEADER = """\
+# A draft. The sizes are what the nodes reported, and a Byzantine node reports what it likes.
+# Check each size with its site, name the nodes, and set trusted = true only where you vouch for a node."""
+
+
+def roster_command(
+    folder: Annotated[Path, typer.Argument(help="Folder that run or an app's Recorder wrote to.")],
+) -> None:
+    """Print a draft TOML node list (roster) with the example counts of the last recorded run."""
+    runs = [run.records for run in read_runs(folder).values() if run.round_ > 0]
+    if not runs:
+        raise ConfigurationError(f"{folder} must hold a run's record, got none: give the strategy on_round=Recorder(folder)")
+    entries = _entries(runs[-1])
+    if not entries:
+        raise ConfigurationError(f"{folder} records no sizes: a simulation with equal nodes has none, and needs no roster")
+    typer.echo("\n\n".join([_HEADER, *entries]).encode())  # TOML is UTF-8 in any locale
+
+
+def _entries(records: Sequence[RoundRecord]) -> list[str]:
+    """Return a TOML table per node of a run: its name, median reported example count, and ``trusted = false``."""
+    reported: dict[int, list[int]] = defaultdict(list)
+    for record in records:
+        for node, size in record.get("node_examples", {}).items():
+            reported[int(node)].append(math.ceil(size))
+    deployed = any("kept_nodes" in record for record in records)
+    if not deployed and not reported:
+        return []
+    names, dropped = node_names(records), Counter(node for record in records for node in record.get("trimmed", ()))
+    fields = ("kept_nodes", "late", "abstained_nodes", "arrived")
+    seen = {int(node) for record in records for field in fields for node in record.get(field) or ()}
+    entries = []
+    for node in sorted({*seen, *reported, *dropped, *names}):
+        key = str(node) if deployed else f"{PARTITION}{node}"
+        name = names.get(node, "")
+        if re.fullmatch(f"{PARTITION}[0-9]+", name):  # an app's simulation, whose ids can change from run to run
+            key = name
+            name = ""
+        lines = [f"[{key}]", f"name = {quoted(name)}" if name else '# name = ""']
+        if sizes := reported.get(node):
+            varied = f"  # reported {min(sizes)} to {max(sizes)}" if min(sizes) < max(sizes) else ""
+            lines.append(f"examples = {statistics.median_low(sizes)}{varied}")
+        else:
+            lines.append("# examples: none reported")
+        drops = f"  # dropped in {dropped[node]} of {records[-1]['round']} rounds" if dropped[node] else ""
+        entries.append("\n".join([*lines, f"trusted = false{drops}"]))
+    return entries

@@ -19,16 +19,14 @@ from flwr_robustcomp._internal.heap import freeze_imports
 from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.console import Bar, at_least, cores, interruptible, say
-from flwr_robustcomp.cli.flower_run import flower_run
-from flwr_robustcomp.cli.origin import requirement
+from flwr_robustcomp.cli.installation import flower_run, requirement
 from flwr_robustcomp.errors import ConfigurationError, require
 
 if TYPE_CHECKING:
     from flwr_robustcomp.simulations.report.trial import Verdict
-    from flwr_robustcomp.simulations.runs.reuse import Reuse
+    from flwr_robustcomp.simulations.runs.sweep import Reuse
     from flwr_robustcomp.simulations.scenario import Scenario
-    from flwr_robustcomp.simulations.trial.course import Stage
-    from flwr_robustcomp.simulations.trial.plan import Trial
+    from flwr_robustcomp.simulations.trial.plan import Stage, Trial
 
 __all__ = ["trial_command"]
 
@@ -72,10 +70,8 @@ def trial_command(
     from flwr_robustcomp.simulations.report.study import read_study
     from flwr_robustcomp.simulations.report.trial import verdict_of
     from flwr_robustcomp.simulations.report.trial_results import results_of
-    from flwr_robustcomp.simulations.runs.reuse import Reuse
-    from flwr_robustcomp.simulations.runs.sweep import SweepError
-    from flwr_robustcomp.simulations.trial.course import first_stage
-    from flwr_robustcomp.simulations.trial.plan import plan
+    from flwr_robustcomp.simulations.runs.sweep import Reuse, SweepError
+    from flwr_robustcomp.simulations.trial.plan import first_stage, plan
     from flwr_robustcomp.wire.flower.apps import parse_run_config
 
     check_arguments([*(run_config or ()), *(node_config or ())])
@@ -135,8 +131,7 @@ def _write_notes(trial: Trial, out: Path) -> None:
 
 def _run_first(stage: Stage, out: Path, jobs: int | None, ray_address: str | None, reuse: Reuse) -> float:
     """Run the unmodified app alone unless it is stored, so that a late failure occurs once; return the seconds of a run."""
-    from flwr_robustcomp.simulations.runs.dispatch import Workers
-    from flwr_robustcomp.simulations.runs.sweep import run_cells
+    from flwr_robustcomp.simulations.runs.sweep import Workers, run_cells
 
     facts, scenarios = stage.trial.facts, [cell.scenario for cell in stage.suites[stage.suite].cells()]
     left = reuse.left(scenarios, out, Workers(_parallel(len(scenarios) * facts.round_seconds, jobs), ray_address))

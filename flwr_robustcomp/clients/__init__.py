@@ -42,10 +42,9 @@ if TYPE_CHECKING:
     from flwr_robustcomp.clients.mods.configured import configured_mod
     from flwr_robustcomp.clients.mods.local_privacy import LocalPrivacy
     from flwr_robustcomp.clients.mods.momentum import ClientMomentum
-    from flwr_robustcomp.clients.mods.page import PAGE, wants_full_batch
     from flwr_robustcomp.clients.old_api import old_client
-    from flwr_robustcomp.clients.second_order.cubic import cubic_weights
-    from flwr_robustcomp.clients.second_order.newton import newton_weights
+    from flwr_robustcomp.clients.research.page import PAGE, wants_full_batch
+    from flwr_robustcomp.clients.research.second_order import cubic_weights, newton_weights
     from flwr_robustcomp.clients.training_data import training_images, training_labels
 else:
     __getattr__, __dir__ = lazy_exports(__name__)

@@ -8,29 +8,42 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, cast
 
-from flwr.app import Array, ArrayRecord, Context, Message
+from flwr.app import Array, ArrayRecord, Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.device import on_cpu
-from flwr_robustcomp.clients.choice import chosen_keys
 from flwr_robustcomp.clients.incoming import with_arrays, with_model
 from flwr_robustcomp.clients.node import array_records, check_sender, is_training, model_keys
-from flwr_robustcomp.clients.state.folder import with_vectors
-from flwr_robustcomp.clients.state.huge_model import call_with_own_copy
-from flwr_robustcomp.clients.state.training import in_training, remember_model
+from flwr_robustcomp.clients.state.folder import call_with_own_copy, with_vectors
+from flwr_robustcomp.clients.state.vectors import in_training, remember_model
 from flwr_robustcomp.clients.update import Reply, check_reply, read_exact
 from flwr_robustcomp.compressors.packing.layout import Layout, checked_patterns
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire.downlink.records import has_downlink
 from flwr_robustcomp.wire.flower import allow_time_to_end, with_content
 from flwr_robustcomp.wire.flower.containers import content_of, record_of
-from flwr_robustcomp.wire.protocol.old_api_records import FIT_MODEL
+from flwr_robustcomp.wire.old_api_records import FIT_MODEL
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Exchange", "TrainingMod", "allow_time_to_save"]
+__all__ = ["Exchange", "TrainingMod", "allow_time_to_save", "chosen_keys"]
+
+
+def chosen_keys(request: RecordDict, reply: RecordDict) -> tuple[str, str] | None:
+    """Return the key of the model that a reply's label names, and that of the trained one; None if the keys alone must tell."""
+    replied = reply.array_records
+    key = "arrays" if "arrays" in replied else next(iter(replied), None)
+    if key is None or (key != "arrays" and len(replied) > 1):
+        return None
+    choices = wire.choice.choices(request)
+    if key in request or not choices:
+        return None
+    label = wire.choice.label_name(request)
+    named = [name for name in choices if wire.choice.labels(reply, name, {label})]
+    return (named[0], key) if named else None
+
 
 _SLOWEST = 1e6
 """A pessimistic rate for saving a node's state, in bytes per second; 80 MB took over five seconds on two busy cores."""

@@ -45,7 +45,7 @@ from flwr_robustcomp.wire.downlink.replica import Replica
 from flwr_robustcomp.wire.flower import LOG, private_copy
 from flwr_robustcomp.wire.flower.containers import config_in, config_of, private_record, record_of
 from flwr_robustcomp.wire.npy import stored_bytes
-from flwr_robustcomp.wire.protocol.old_api_records import EVALUATE_MODEL, FIT_MODEL
+from flwr_robustcomp.wire.old_api_records import EVALUATE_MODEL, FIT_MODEL
 from flwr_robustcomp.wire.shared import shared_record
 
 __all__ = ["ARRAYS", "Received", "Unreadable", "bundle_reply", "reads_bundles", "receive", "with_arrays", "with_model"]

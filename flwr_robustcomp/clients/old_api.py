@@ -19,7 +19,7 @@ from flwr_robustcomp.compressors.coding.values import rounded
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.wire import npy
 from flwr_robustcomp.wire.flower import with_content
-from flwr_robustcomp.wire.protocol.old_api_records import (
+from flwr_robustcomp.wire.old_api_records import (
     EVALUATE_CONFIG,
     EVALUATE_MODEL,
     EXACT_METRIC,

@@ -13,20 +13,25 @@ from flwr.app import Array
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.heap import trim_heap
 from flwr_robustcomp.clients.exchange import Exchange
-from flwr_robustcomp.clients.moved import Moved, is_non_zero
-from flwr_robustcomp.clients.update import Reply, before_and_after, replied_array, tied_arrays, write_update
+from flwr_robustcomp.clients.update import Moved, Reply, before_and_after, is_non_zero, replied_array, tied_arrays, write_update
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
-from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.coding.masks import Floats, write_zeros
 from flwr_robustcomp.compressors.coding.values import Values, narrowed, rounded
-from flwr_robustcomp.compressors.coding.zeros import write_zeros
 from flwr_robustcomp.compressors.packing.exact import (
     has_scattered_zeros,
     is_non_negative,
     same_values,
 )
 from flwr_robustcomp.compressors.packing.layout import Slot
-from flwr_robustcomp.compressors.packing.padding import Padding, is_weight_matrix, padded_entries, padding_of
-from flwr_robustcomp.compressors.packing.untouched import IdleSlices, decaying_slices, untouched_slices
+from flwr_robustcomp.compressors.packing.padding import (
+    IdleSlices,
+    Padding,
+    decaying_slices,
+    is_weight_matrix,
+    padded_entries,
+    padding_of,
+    untouched_slices,
+)
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.wire import npy
 

@@ -1,8 +1,9 @@
-"""Read the update x = w_t - w_local from a client's reply, and write a modified update back."""
+"""The update x = w_t - w_local in a client's reply: reading it, the arrays that it moves, and writing it back."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, get_args
 
 import numpy as np
@@ -12,11 +13,20 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.differences import array_differences
 from flwr_robustcomp._internal.lazy import is_instance, torch
 from flwr_robustcomp.compressors import Compressor, Payload
+from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values, as_view, narrowed, rounded
-from flwr_robustcomp.compressors.packing.exact import same_values
+from flwr_robustcomp.compressors.packing.exact import (
+    Fragility,
+    as_loaded,
+    fragility,
+    moving_sums,
+    replaced_arrays,
+    same_values,
+    unquantised_arrays,
+    zeros_drown_steps,
+)
 from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS, Layout, Slot, app_shape, to_floats
 from flwr_robustcomp.compressors.packing.packing import keeping_zeros
-from flwr_robustcomp.compressors.packing.precision import as_loaded
 from flwr_robustcomp.compressors.payload import working_dtype
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.wire import npy
@@ -25,12 +35,14 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 __all__ = [
+    "Moved",
     "Reply",
     "before_and_after",
     "check_finite_update",
     "check_names",
     "check_reply",
     "dense_update",
+    "is_non_zero",
     "packed_names",
     "packed_payloads",
     "packed_update",
@@ -237,3 +249,48 @@ def packed_update(packed: Sequence[tuple[Compressor, Payload]]) -> Tensor:
     """Decompress the `packed_payloads` of a reply into the flat update, shape (d,), in working precision."""
     parts = [c.decompress(p).reshape(-1).to(working_dtype(p.dtype)) for c, p in packed]
     return parts[0] if len(parts) == 1 else torch.cat(parts)
+
+
+def is_non_zero(update: Values) -> bool:
+    """Whether an array's update has an entry other than zero."""
+    return bool(np.count_nonzero(update.reshape(-1)[:SMALL_ARRAY]) or update.any())  # the first entries settle most
+
+
+@dataclass(frozen=True)
+class Moved:
+    """The arrays of a model whose update is not zero.
+
+    Attributes
+    ----------
+    layout : Layout
+        That of the whole model.
+    slots : dict of str to Slot
+        The arrays that have moved, by name.
+    values : callable
+        Returns an array's values before and after training. If the app replies with an update, both are those before.
+    masked : collection of str
+        The arrays with zeros that the app's strategy will see. It may leave those out of its mean, but not their noise.
+    """
+
+    layout: Layout
+    slots: dict[str, Slot]
+    values: Callable[[Slot], tuple[Values, Values]]
+    masked: Collection[str] = ()
+
+    def large(self) -> Iterator[tuple[str, Values, Values]]:
+        """Yield the name of each array that could be quantised, with its values before and after training."""
+        return ((name, *self.values(slot)) for name, slot in self.slots.items() if slot.stop - slot.start > SMALL_ARRAY)
+
+    def unquantised(self, bits: int) -> set[str]:
+        """Return the names of the arrays to send unquantised: small ones, and those that the noise of ``bits`` could ruin."""
+        shapes = {slot.name: slot.sides for slot in self.layout.compressed}
+        sums = moving_sums({name: shapes[name] for name in self.slots}, self._values_of, bits)
+
+        def fragile(name: str) -> Fragility:
+            return Fragility.ENTRIES if name in sums else fragility(*self._values_of(name), bits)
+
+        drowned = {name for name in self.masked if zeros_drown_steps(*self._values_of(name), bits)}
+        return unquantised_arrays(shapes, self.slots, fragile) | drowned | replaced_arrays(self.large())
+
+    def _values_of(self, name: str) -> tuple[Values, Values]:
+        return self.values(self.slots[name])

@@ -17,13 +17,11 @@ from flwr.app import Array, ConfigRecord, RecordDict
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp._internal.one_slot import OneSlot
-from flwr_robustcomp.clients.moved import Moved
 from flwr_robustcomp.clients.node import report_delta
-from flwr_robustcomp.clients.update import check_finite_update
+from flwr_robustcomp.clients.update import Moved, check_finite_update
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import bands, rounded
-from flwr_robustcomp.compressors.ops.norms import squares, vector_norm
 from flwr_robustcomp.compressors.packing.layout import Layout, Slot
 from flwr_robustcomp.compressors.packing.packing import (
     Packing,
@@ -36,6 +34,7 @@ from flwr_robustcomp.compressors.packing.packing import (
 )
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.ops.norms import squares, vector_norm
 from flwr_robustcomp.wire.packed import pack_encoded
 
 if TYPE_CHECKING:

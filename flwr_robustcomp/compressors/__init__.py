@@ -13,22 +13,18 @@ if TYPE_CHECKING:
     from flwr_robustcomp.compressors.arraywise import Arraywise
     from flwr_robustcomp.compressors.base import Compressor
     from flwr_robustcomp.compressors.choice import ByName, ByShape, BySize, Choice
+    from flwr_robustcomp.compressors.codebooks import CrossPolytope, SphericalNet
     from flwr_robustcomp.compressors.coding.values import check_finite, values_from_bytes, values_to_bytes
-    from flwr_robustcomp.compressors.cross_polytope import CrossPolytope
     from flwr_robustcomp.compressors.drive import Drive
     from flwr_robustcomp.compressors.eden import Eden
     from flwr_robustcomp.compressors.identity import Identity
     from flwr_robustcomp.compressors.low_rank import LowRank
     from flwr_robustcomp.compressors.non_zeros import NonZeros
     from flwr_robustcomp.compressors.payload import Payload
-    from flwr_robustcomp.compressors.qsgd import QSGD
-    from flwr_robustcomp.compressors.random_k import RandomK
     from flwr_robustcomp.compressors.rotated_quantizer import RotatedQuantizer
     from flwr_robustcomp.compressors.sign import L1Sign, Sign
-    from flwr_robustcomp.compressors.sparse_ternary import SparseTernary
-    from flwr_robustcomp.compressors.spherical_net import SphericalNet
-    from flwr_robustcomp.compressors.tern_grad import TernGrad
-    from flwr_robustcomp.compressors.top_k import TopK
+    from flwr_robustcomp.compressors.sparsifiers import RandomK, SparseTernary, TopK
+    from flwr_robustcomp.compressors.stochastic_levels import QSGD, TernGrad
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
 
@@ -64,21 +60,21 @@ __all__ = [
 COMPRESSORS: Registry[type[Compressor]] = Registry.of(
     {
         "arraywise": "compressors.arraywise.compressor:Arraywise",
-        "cross-polytope": "compressors.cross_polytope:CrossPolytope",
+        "cross-polytope": "compressors.codebooks:CrossPolytope",
         "drive": "compressors.drive:Drive",
         "eden": "compressors.eden:Eden",
         "identity": "compressors.identity:Identity",
         "l1-sign": "compressors.sign:L1Sign",
         "low-rank": "compressors.low_rank:LowRank",
         "non-zeros": "compressors.non_zeros:NonZeros",
-        "qsgd": "compressors.qsgd:QSGD",
-        "random-k": "compressors.random_k:RandomK",
+        "qsgd": "compressors.stochastic_levels:QSGD",
+        "random-k": "compressors.sparsifiers:RandomK",
         "rotated-quantizer": "compressors.rotated_quantizer:RotatedQuantizer",
         "sign": "compressors.sign:Sign",
-        "sparse-ternary": "compressors.sparse_ternary:SparseTernary",
-        "spherical-net": "compressors.spherical_net:SphericalNet",
-        "tern-grad": "compressors.tern_grad:TernGrad",
-        "top-k": "compressors.top_k:TopK",
+        "sparse-ternary": "compressors.sparsifiers:SparseTernary",
+        "spherical-net": "compressors.codebooks:SphericalNet",
+        "tern-grad": "compressors.stochastic_levels:TernGrad",
+        "top-k": "compressors.sparsifiers:TopK",
     }
 )
 """Registry of compressor classes, keyed by the name used in scenarios and on the wire."""

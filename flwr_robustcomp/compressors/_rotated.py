@@ -13,11 +13,11 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite, values_from_bytes
-from flwr_robustcomp.compressors.ops.columns import Columns, Reader, aligned, as_doubles, dense_dots, dense_products
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes, largest_block, rotate, runs_of_blocks, unrotate
-from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.compressors.columns import Columns, Reader, aligned, as_doubles, dense_dots, dense_products
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK, block_sizes, largest_block, rotate, runs_of_blocks, unrotate
+from flwr_robustcomp.ops.norms import array_norm
 
 if TYPE_CHECKING:
     from torch import Tensor

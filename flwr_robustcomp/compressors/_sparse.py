@@ -1,10 +1,11 @@
-"""Base class of the sparsifiers, and top-k selection."""
+"""The base class of sparsifiers, and the inner products and weighted sums of sparse vectors."""
 
 from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Self
 
 import numpy as np
@@ -12,15 +13,180 @@ import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor
-from flwr_robustcomp.compressors.ops.columns import Reader, as_doubles, entries_reader, entry_dots
-from flwr_robustcomp.compressors.ops.sparse import Entries, accumulate_entries, sparse_products
+from flwr_robustcomp.compressors.columns import RUN, Reader, as_doubles, entries_reader, entry_dots, runs_of, scale_of
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import MissingParameterError, require
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Sparsified", "check_sparsity", "check_values", "kept_of", "largest_entries", "require_fits"]
+__all__ = [
+    "DENSE",
+    "Entries",
+    "Sparsified",
+    "accumulate_entries",
+    "check_sparsity",
+    "check_values",
+    "kept_of",
+    "largest_entries",
+    "require_fits",
+    "sparse_products",
+]
+
+Entries = tuple[npt.NDArray[np.int64], npt.NDArray[np.floating]]
+"""A sparse vector: the ascending indices of its k stored entries, and their values, each of shape (k,)."""
+
+_GROUP_ENTRIES = 8 << 20  # per group of vectors; two groups are in memory, 64 MB each (96 MB for float64)
+_BLOCK_BYTES = 8 << 20  # per densified block of columns; two are in memory
+
+DENSE = 1 / 16
+"""Sparse vectors are multiplied in blocks of columns; a block with more than this fraction of non-zeros is made dense."""
+
+
+@dataclass(frozen=True)
+class _Group:
+    """A batch of sparse vectors in CSR layout: concatenated positions and values, and each vector's start offset."""
+
+    positions: npt.NDArray[np.uint32]
+    values: npt.NDArray[np.floating]
+    starts: npt.NDArray[np.int64]
+
+    def __len__(self) -> int:
+        return self.starts.size - 1
+
+    def cuts(self, edges: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+        """Return the CSR offset of each sparse vector's first entry at or after each coordinate in ``edges``, shape (m, n)."""
+        bounds = zip(self.starts, self.starts[1:], strict=False)
+        return np.stack([a + np.searchsorted(self.positions[a:b], edges) for a, b in bounds])
+
+    def entries(
+        self, first: npt.NDArray[np.int64], last: npt.NDArray[np.int64], start: int
+    ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64], npt.NDArray[np.float64]]:
+        """Return entries ``first[i]:last[i]`` of the CSR arrays, for each vector i, as COO (row, column - start, value)."""
+        slices = [slice(a, b) for a, b in zip(first.tolist(), last.tolist(), strict=True)]
+        rows = np.repeat(np.arange(len(self)), last - first)
+        columns = np.concatenate([self.positions[piece] for piece in slices]).astype(np.int64) - start
+        return rows, columns, np.concatenate([self.values[piece] for piece in slices]).astype(np.float64)
+
+
+def sparse_products(
+    read: Callable[[Payload], Entries],
+    payloads: Sequence[Payload],
+    counts: Sequence[int],
+    chosen: npt.NDArray[np.intp] | None,
+    *,
+    dense: float = DENSE,
+) -> npt.NDArray[np.float64]:
+    """Return the Gram matrix of m sparse vectors of equal dimension, shape (m, m).
+
+    Parameters
+    ----------
+    read : callable
+        Returns the positions and values of a payload.
+    counts : sequence of int, m of them
+        The number of stored entries in each payload.
+    chosen : numpy.ndarray of int, optional
+        The indices of sampled runs of 64 coordinates, from which the matrix is estimated; None for the exact matrix.
+    dense : float
+        The density above which a block of columns is multiplied as a dense matrix.
+
+    Notes
+    -----
+    Each block of columns is a sparse-by-dense product, at m multiplications per entry. Vectors are read in groups of bounded
+    size, and each group is read again for every later one. So memory holds two groups and two blocks, for any m. Merging sorted
+    positions is faster only below a density of 1/1000, and much slower if the supports overlap, as they do for updates.
+    """
+    m = len(payloads)
+    gram = np.zeros((m, m))
+    if not m:
+        return gram
+    d = payloads[0].size
+    taken = None if chosen is None else np.isin(np.arange(runs_of(d)), chosen)
+    groups = list(_groups(counts))
+    for place, rows in enumerate(groups):
+        group = _read(read, payloads[rows], taken)
+        gram[rows, rows] = _products(group, group, d, dense)
+        for before in groups[:place]:
+            block = _products(group, _read(read, payloads[before], taken), d, dense)
+            gram[rows, before] = block
+            gram[before, rows] = block.T
+    return gram * scale_of(d, chosen)
+
+
+def _groups(counts: Sequence[int]) -> Iterator[slice]:
+    """Yield slices that batch sparse vectors with ``counts`` entries; a batch has at most 2^23 entries, or just one vector."""
+    start = total = 0
+    for i, count in enumerate(counts):
+        if i > start and total + count > _GROUP_ENTRIES:
+            yield slice(start, i)
+            start, total = i, 0
+        total += count
+    yield slice(start, len(counts))
+
+
+def _read(read: Callable[[Payload], Entries], payloads: Sequence[Payload], taken: npt.NDArray[np.bool_] | None) -> _Group:
+    parts = []
+    for payload in payloads:
+        positions, values = _chosen(*read(payload), taken)
+        parts.append((positions.astype(np.uint32), values))  # no codec has more than 2**32 coordinates
+    starts = np.cumsum([0, *(positions.size for positions, _ in parts)])
+    return _Group(np.concatenate([p for p, _ in parts]), np.concatenate([v for _, v in parts]), starts)
+
+
+def _chosen(positions: npt.NDArray[np.int64], values: npt.NDArray[np.floating], taken: npt.NDArray[np.bool_] | None) -> Entries:
+    if taken is None:
+        return positions, values
+    inside = taken[positions // RUN]
+    return positions[inside], values[inside]
+
+
+def _products(a: _Group, b: _Group, d: int, dense: float) -> npt.NDArray[np.float64]:
+    """Return the float64 inner products between two batches of sparse vectors; exactly symmetric if ``a`` is ``b``.
+
+    d is their dimension. A block of columns whose density is above ``dense`` is multiplied as a dense matrix.
+    """
+    width = min(d, max(RUN, _BLOCK_BYTES // (8 * max(len(a), len(b)))))
+    edges = np.arange(0, d + width, width)
+    cuts = a.cuts(edges)
+    b_cuts = cuts if a is b else b.cuts(edges)
+    out = torch.zeros(len(a), len(b), dtype=torch.float64, device="cpu")
+    right = torch.zeros(width, len(b), dtype=torch.float64, device="cpu")
+    for i, start in enumerate(edges[:-1].tolist()):
+        rows, columns, values = left = a.entries(cuts[:, i], cuts[:, i + 1], start)
+        b_entries = left if a is b else b.entries(b_cuts[:, i], b_cuts[:, i + 1], start)
+        if not rows.size or not b_entries[0].size:
+            continue
+        place = b_entries[1], b_entries[0]
+        right.numpy()[place] = b_entries[2]
+        if rows.size <= dense * len(a) * width:
+            index = torch.from_numpy(np.stack([rows, columns]))
+            shape = (len(a), width)
+            sparse = torch.sparse_coo_tensor(
+                index, torch.from_numpy(values), shape, is_coalesced=True, check_invariants=False, device="cpu"
+            )
+            out += torch.sparse.mm(sparse, right)
+        elif a is b:
+            out.addmm_(right.T, right)
+        else:
+            block = torch.zeros(len(a), width, dtype=torch.float64, device="cpu")
+            block.numpy()[rows, columns] = values
+            out.addmm_(block, right)
+        right.numpy()[place] = 0.0
+    gram: npt.NDArray[np.float64] = out.numpy()
+    # Sums of the same products in another order differ in the last place; a + b = b + a makes the matrix symmetric.
+    return (gram + gram.T) / 2 if a is b else gram
+
+
+def accumulate_entries(out: Tensor, entries: Iterable[Entries], weights: Sequence[float]) -> None:
+    """Add the weighted sum of m sparse vectors to ``out`` in place, reading one vector at a time.
+
+    ``out`` is a contiguous float32 or float64 CPU tensor, shape (d,). Each vector's positions must be distinct and below d.
+    Vectors are added in order, and each product and sum is rounded to the dtype of ``out``, so every processor gives the same
+    bits.
+    """
+    target: npt.NDArray[np.floating] = out.numpy()
+    for (positions, values), weight in zip(entries, np.asarray(weights, target.dtype), strict=True):
+        target[positions] += weight * values.astype(target.dtype, copy=False)
 
 
 def check_values(values: object) -> None:

@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite
-from flwr_robustcomp.compressors.ops.columns import (
+from flwr_robustcomp.compressors.columns import (
     Columns,
     Reader,
     SignCounts,
@@ -23,10 +23,10 @@ from flwr_robustcomp.compressors.ops.columns import (
     dense_dots,
     dense_products,
 )
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, Payload, dtype_name, working_dtype
 from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import WireError, require
+from flwr_robustcomp.ops.norms import vector_norm
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -26,11 +26,11 @@ from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Window
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask
 from flwr_robustcomp.compressors.coding.values import BAND, Values, as_numpy, as_tensor, narrowed, widened
+from flwr_robustcomp.compressors.columns import Reader, decoded_rows, fits_a_block, read_rounded
 from flwr_robustcomp.compressors.identity import Identity
-from flwr_robustcomp.compressors.ops.clipping import ClippedSum
-from flwr_robustcomp.compressors.ops.columns import Reader, decoded_rows, fits_a_block, read_rounded
-from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_name
+from flwr_robustcomp.ops.clipping import ClippedSum
+from flwr_robustcomp.ops.norms import array_norm
 
 __all__ = [
     "DOUBLINGS",

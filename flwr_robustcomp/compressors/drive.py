@@ -23,19 +23,19 @@ from flwr_robustcomp.compressors.coding.bits import (
     view_bytes,
 )
 from flwr_robustcomp.compressors.coding.values import values_to_bytes
-from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
-from flwr_robustcomp.compressors.ops.columns import Columns, Signs, sign_products
-from flwr_robustcomp.compressors.ops.hadamard import (
+from flwr_robustcomp.compressors.columns import Columns, Signs, sign_products
+from flwr_robustcomp.compressors.payload import Payload
+from flwr_robustcomp.construction import replaced
+from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.ops.bitmaps import Bitmaps
+from flwr_robustcomp.ops.hadamard import (
     MAX_BLOCK,
     block_sizes,
     runs_of_blocks,
     unrotate,
 )
-from flwr_robustcomp.compressors.ops.norms import array_norm, magnitudes, squares
-from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots
-from flwr_robustcomp.compressors.payload import Payload
-from flwr_robustcomp.construction import replaced
-from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.ops.norms import array_norm, magnitudes, squares
+from flwr_robustcomp.ops.signs import accumulate_block_signs, sign_dots
 
 if TYPE_CHECKING:
     from torch import Tensor

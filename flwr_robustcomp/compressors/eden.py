@@ -17,10 +17,10 @@ from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.bits import check_padding, look_up, pack_codes, packed_size, set_codes, view_bytes
 from flwr_robustcomp.compressors.coding.values import values_to_bytes
 from flwr_robustcomp.compressors.drive import Drive
-from flwr_robustcomp.compressors.ops.hadamard import block_sizes, runs_of_blocks, unrotate
-from flwr_robustcomp.compressors.ops.norms import array_norm, wide_magnitudes, wide_squares
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError, require
+from flwr_robustcomp.ops.hadamard import block_sizes, runs_of_blocks, unrotate
+from flwr_robustcomp.ops.norms import array_norm, wide_magnitudes, wide_squares
 
 if TYPE_CHECKING:
     from torch import Tensor

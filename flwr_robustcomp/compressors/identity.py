@@ -13,10 +13,10 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy, values_from_bytes, values_to_bytes, values_view
-from flwr_robustcomp.compressors.ops.columns import Reader
-from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.compressors.columns import Reader
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.ops.norms import array_norm
 
 if TYPE_CHECKING:
     from torch import Tensor

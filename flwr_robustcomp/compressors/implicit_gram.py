@@ -21,10 +21,10 @@ from flwr_robustcomp.compressors.arraywise.queries import Quantised, Stack, gram
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers
 from flwr_robustcomp.compressors.coding.values import as_numpy
-from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
-from flwr_robustcomp.compressors.ops.hadamard import unrotate
-from flwr_robustcomp.compressors.ops.signs import rounded_dots
 from flwr_robustcomp.compressors.payload import Payload
+from flwr_robustcomp.ops.bitmaps import Bitmaps
+from flwr_robustcomp.ops.hadamard import unrotate
+from flwr_robustcomp.ops.signs import rounded_dots
 
 __all__ = [
     "ImplicitGram",

@@ -14,10 +14,10 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Scalars, ShapeAware
 from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.compressors.coding.values import as_numpy, values_from_bytes, values_to_bytes
-from flwr_robustcomp.compressors.ops.columns import Reader, aligned
-from flwr_robustcomp.compressors.ops.norms import in_units
+from flwr_robustcomp.compressors.columns import Reader, aligned
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
+from flwr_robustcomp.ops.norms import in_units
 
 if TYPE_CHECKING:
     from torch import Tensor

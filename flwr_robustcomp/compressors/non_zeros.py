@@ -13,14 +13,14 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors._sparse import Sparsified
+from flwr_robustcomp.compressors._sparse import Entries, Sparsified, sparse_products
 from flwr_robustcomp.compressors.base import Composed, Compressor, Scalars, ShapeAware
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, unpack_bits, view_bytes
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.nested import UnknownInner, check_length, no_scalars
 from flwr_robustcomp.compressors.coding.support import Shape, largest_support, read_support, write_support
 from flwr_robustcomp.compressors.coding.values import as_numpy, as_view
-from flwr_robustcomp.compressors.ops.columns import (
+from flwr_robustcomp.compressors.columns import (
     Columns,
     Reader,
     SignCounts,
@@ -32,7 +32,6 @@ from flwr_robustcomp.compressors.ops.columns import (
     entries_reader,
     sign_products,
 )
-from flwr_robustcomp.compressors.ops.sparse import Entries, sparse_products
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.compressors.sign import L1Sign
 from flwr_robustcomp.errors import WireError, require

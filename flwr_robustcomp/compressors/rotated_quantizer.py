@@ -15,11 +15,11 @@ from flwr_robustcomp.compressors._rotated import Rotated
 from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.bits import check_padding, pack_uints, packed_size, unpack_uints
 from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_to_bytes
-from flwr_robustcomp.compressors.ops.columns import Reader, aligned
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, largest_block, unrotate
-from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.compressors.columns import Reader, aligned
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK, largest_block, unrotate
+from flwr_robustcomp.ops.norms import array_norm
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -16,8 +16,7 @@ from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.bits import check_padding, choose_by_bits, pack_bits, packed_size
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, round_to
-from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
-from flwr_robustcomp.compressors.ops.columns import (
+from flwr_robustcomp.compressors.columns import (
     Columns,
     Reader,
     SignCounts,
@@ -27,10 +26,11 @@ from flwr_robustcomp.compressors.ops.columns import (
     bitmap_counts,
     sign_products,
 )
-from flwr_robustcomp.compressors.ops.norms import magnitudes
-from flwr_robustcomp.compressors.ops.signs import accumulate_signs, sign_dots
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, Payload, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.ops.bitmaps import Bitmaps
+from flwr_robustcomp.ops.norms import magnitudes
+from flwr_robustcomp.ops.signs import accumulate_signs, sign_dots
 
 if TYPE_CHECKING:
     from torch import Tensor

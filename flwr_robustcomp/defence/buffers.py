@@ -15,11 +15,11 @@ import numpy as np
 from flwr_robustcomp.compressors.by_array import Shapes
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.packing.exact import is_small_model
+from flwr_robustcomp.defence.budget import LONGEST
 from flwr_robustcomp.defence.survivors import Survivors
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.own_arrays import vouched_own_norms
-from flwr_robustcomp.strategies.core.filtering import LONGEST
 
 __all__ = ["Buffers", "clip_buffers"]
 

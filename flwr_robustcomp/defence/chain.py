@@ -10,15 +10,12 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from flwr_robustcomp.defence.checks import check_round_size
-from flwr_robustcomp.defence.context import Root, RunContext
-from flwr_robustcomp.defence.exclusions import Exclusions
-from flwr_robustcomp.defence.filter_chain import Filters
+from flwr_robustcomp.defence.budget import FEWEST_DEFENDED, Budget, WeightedUpdates, check_rule_fits_nodes
+from flwr_robustcomp.defence.filter_chain import Filters, check_round_size
 from flwr_robustcomp.defence.groups import GROUPS, defend_groups, groups_in
 from flwr_robustcomp.defence.length_screen import LengthScreen
-from flwr_robustcomp.defence.log import Notice
 from flwr_robustcomp.defence.majority import HonestMajority
-from flwr_robustcomp.defence.measurements import Measurements
+from flwr_robustcomp.defence.measurements import Measurements, Notice
 from flwr_robustcomp.defence.outcome import (
     combine,
     compute_step,
@@ -26,17 +23,15 @@ from flwr_robustcomp.defence.outcome import (
     skipped_round,
     with_buffers_and_reports,
 )
-from flwr_robustcomp.defence.result import Correction, Defended, States
+from flwr_robustcomp.defence.round import Conditions, Round, SkippedRound, in_content_order, in_node_order
+from flwr_robustcomp.defence.server_step import Plain, ServerStep
 from flwr_robustcomp.defence.sizes import Sizes
-from flwr_robustcomp.defence.stage import Stage, StepCorrection, SteppedModel, guarded
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.stage import Correction, Defended, Stage, States, StepCorrection, SteppedModel, guarded
+from flwr_robustcomp.defence.survivors import Exclusions, Root, RunContext, Survivors
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Bounds, Filter
 from flwr_robustcomp.filters.base import bounds_of, fitted, trim_of
 from flwr_robustcomp.filters.rules import Mean, Rule
-from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, Budget, WeightedUpdates, check_rule_fits_nodes
-from flwr_robustcomp.strategies.core.round import Conditions, Round, SkippedRound, in_content_order, in_node_order
-from flwr_robustcomp.strategies.server_step import Plain, ServerStep
 
 __all__ = ["Defence", "state_of"]
 

@@ -6,31 +6,31 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, Self
 
+from flwr_robustcomp.defence.budget import Weighting, checked_length_screen
 from flwr_robustcomp.defence.chain import Defence
-from flwr_robustcomp.defence.changes import StageChanges, with_changes
-from flwr_robustcomp.defence.context import Root
 from flwr_robustcomp.defence.default import (
     DEFENCE,
     Chain,
+    StageChanges,
     VectorKind,
     default_chain,
     in_running_order,
     is_strict,
     parse_chain,
+    with_changes,
     with_root_stage,
 )
-from flwr_robustcomp.defence.filter_chain import Filters, root_filters
+from flwr_robustcomp.defence.filter_chain import Filters, Memory, root_filters
 from flwr_robustcomp.defence.length_screen import LengthScreen
 from flwr_robustcomp.defence.majority import HonestMajority
+from flwr_robustcomp.defence.server_step import Plain, ServerStep
 from flwr_robustcomp.defence.sizes import Sizes
 from flwr_robustcomp.defence.stage import Stage
+from flwr_robustcomp.defence.survivors import Root
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Filter
 from flwr_robustcomp.filters.rules import Mean, Rule
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.core.filtering import Weighting, checked_length_screen
-from flwr_robustcomp.strategies.core.memory import Memory
-from flwr_robustcomp.strategies.server_step import Plain, ServerStep
 
 __all__ = ["StageChoice"]
 

@@ -15,14 +15,12 @@ from typing import NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.defence.log import Notice, listed, node_label
-from flwr_robustcomp.defence.measurements import Measurements
-from flwr_robustcomp.defence.result import Defended, States
+from flwr_robustcomp.defence.budget import FEWEST_DEFENDED
+from flwr_robustcomp.defence.measurements import Measurements, Notice, listed, node_label
+from flwr_robustcomp.defence.round import JoinedTerms, Outcome, Round, terms_of
+from flwr_robustcomp.defence.stage import Defended, States
+from flwr_robustcomp.defence.sums import finite_norm, new_buffers, sizes_of
 from flwr_robustcomp.defence.update import Group
-from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED
-from flwr_robustcomp.strategies.core.next_model import finite_norm, new_buffers, sizes_of
-from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.core.terms import JoinedTerms, terms_of
 
 __all__ = ["GROUPS", "GroupPast", "defend_groups", "groups_in"]
 

@@ -10,16 +10,15 @@ from typing import Any, ClassVar
 import numpy as np
 
 from flwr_robustcomp.compressors.coding.masks import Mask
+from flwr_robustcomp.defence.budget import FEWEST_DEFENDED, LONGEST
 from flwr_robustcomp.defence.buffers import clip_buffers
-from flwr_robustcomp.defence.context import Excuse, RunContext
 from flwr_robustcomp.defence.measurements import Measurements
+from flwr_robustcomp.defence.round import Outcome, Round
 from flwr_robustcomp.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.survivors import Excuse, RunContext, Survivors
 from flwr_robustcomp.defence.witnesses import Witnesses
-from flwr_robustcomp.filters.length import length_limit
-from flwr_robustcomp.filters.weights import relative_sizes
-from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST
-from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.filters.clipping import length_limit
+from flwr_robustcomp.filters.vectors import relative_sizes
 
 __all__ = ["NORM_MARGIN", "LengthScreen", "overlong", "without_overflows"]
 

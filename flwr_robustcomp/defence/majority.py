@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
+from flwr_robustcomp.defence.budget import FEWEST_DEFENDED
 from flwr_robustcomp.defence.stage import Stage
 from flwr_robustcomp.defence.survivors import Survivors
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED
 
 __all__ = ["HonestMajority"]
 

@@ -1,14 +1,62 @@
-"""`Measurements`, which a round of the defence returns for the monitor. They change no weight."""
+"""The defence's `Measurements` for the monitor, and its lines in the log. They change no weight."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+import logging
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from flwr_robustcomp.defence.log import Notice
+from flwr_robustcomp.errors import printable
 
-__all__ = ["CLIMBS", "OTHER_INPUTS", "TRIGGER", "Measurements", "Symptom"]
+__all__ = [
+    "CLIMBS",
+    "LOG",
+    "OTHER_INPUTS",
+    "ROOT",
+    "TRIGGER",
+    "Measurements",
+    "Notice",
+    "Symptom",
+    "listed",
+    "log_new",
+    "node_label",
+]
+
+LOG = logging.getLogger("flwr")
+"""The logger that Flower has too, so that a server writes one log."""
+
+ROOT = -1
+"""What a finding about the server's root has in place of a node id."""
+
+
+class Notice(NamedTuple):
+    """A line for the log, which a run prints once for each topic."""
+
+    topic: str
+    text: str
+    level: int = logging.WARNING
+
+
+def log_new(notices: Iterable[Notice], logged: set[str]) -> None:
+    """Log the first notice on each topic that is not yet among the ``logged`` ones, and add it to them."""
+    for topic, text, level in notices:
+        if topic not in logged:
+            logged.add(topic)
+            LOG.log(level, "%s", text)
+
+
+def node_label(node: int, names: Mapping[int, str] | None) -> str:
+    """Return a node's display name from ``names``, or else its id."""
+    if node == ROOT:
+        return "the root"
+    return printable(names[node]) if names and node in names else str(node)
+
+
+def listed(items: Sequence[str], most: int = 8) -> str:
+    """Join the first ``most`` items with commas, and append the number of omitted items."""
+    return ", ".join(items[:most]) + (f", and {len(items) - most} more" if len(items) > most else "")
+
 
 CLIMBS = "climbs"
 """The symptom of a node that `Response` has dropped."""

@@ -12,23 +12,22 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.compressors.implicit_gram import ImplicitGram
-from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.defence.budget import distances, largest_kept_norm, verdicts
 from flwr_robustcomp.defence.measurements import Measurements
-from flwr_robustcomp.defence.notes import Directions, ExcusedDrops, LoneArrays
+from flwr_robustcomp.defence.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.defence.server_step import Plain, ServerStep, StepState
 from flwr_robustcomp.defence.stage import Stage
 from flwr_robustcomp.defence.summation import clipped_sum, clipped_terms, ruled_sum
-from flwr_robustcomp.defence.survivors import Cause, Survivors
+from flwr_robustcomp.defence.sums import StepVector, SumByArray, as_dense
+from flwr_robustcomp.defence.survivors import Cause, Directions, ExcusedDrops, LoneArrays, Survivors
 from flwr_robustcomp.defence.verdicts import Verdict
 from flwr_robustcomp.filters import Filter, Matrix
 from flwr_robustcomp.filters.rules import Mean, Rule
 from flwr_robustcomp.filters.rules.base import surviving_shares
 from flwr_robustcomp.filters.similarity import spread_seen
 from flwr_robustcomp.filters.vectors import Implicit, Vectors
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.strategies.core.filtering import distances, largest_kept_norm, verdicts
-from flwr_robustcomp.strategies.core.next_model import StepVector, SumByArray, as_dense
-from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 
 __all__ = ["Aggregate", "Step", "combine", "compute_step", "outcome_of", "skipped_round", "with_buffers_and_reports"]
 

@@ -9,16 +9,14 @@ from typing import Any, ClassVar
 import numpy as np
 
 from flwr_robustcomp.compressors.coding.masks import Mask
-from flwr_robustcomp.defence.context import RunContext
-from flwr_robustcomp.defence.log import Notice
-from flwr_robustcomp.defence.measurements import Measurements
+from flwr_robustcomp.defence.budget import LONGEST, WeightedUpdates, Weighting, federation_sizes
+from flwr_robustcomp.defence.measurements import Measurements, Notice
+from flwr_robustcomp.defence.round import Outcome, Round
 from flwr_robustcomp.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.survivors import RunContext, Survivors
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.weights import Weights, capped, explained_lengths, weight_budget
+from flwr_robustcomp.filters.vectors import Weights, capped, explained_lengths, weight_budget
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.core.filtering import LONGEST, WeightedUpdates, Weighting, federation_sizes
-from flwr_robustcomp.strategies.core.round import Outcome, Round
 
 __all__ = ["Sizes", "counted_sizes"]
 

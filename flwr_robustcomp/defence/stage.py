@@ -1,4 +1,4 @@
-"""`Stage`, the interface of one step of the defence: its parameters, its state, and how it is run."""
+"""`Stage`, the interface of one step of the defence, and `Defended`, the result of all steps."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ import numpy.typing as npt
 from torch import Tensor
 
 from flwr_robustcomp.construction import ANY_CLASS, constructing, copied
-from flwr_robustcomp.defence.context import Excuse, RunContext
-from flwr_robustcomp.defence.log import LOG, Notice, listed, node_label
-from flwr_robustcomp.defence.measurements import Measurements
-from flwr_robustcomp.defence.notes import ExcusedDrops
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.measurements import LOG, Measurements, Notice, listed, node_label
+from flwr_robustcomp.defence.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.defence.survivors import Excuse, ExcusedDrops, RunContext, Survivors
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters.base import check_trim
-from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 
 __all__ = [
     "Arrays",
+    "Correction",
+    "Defended",
     "Stage",
+    "States",
     "StepCorrection",
     "SteppedModel",
     "check_tuned",
@@ -310,3 +310,20 @@ def ids_to_bytes(nodes: Iterable[int]) -> npt.NDArray[np.uint8]:
 def ids_from_bytes(stored: npt.NDArray[np.uint8]) -> list[int]:
     """Return the node ids that `ids_to_bytes` stored."""
     return [int(node) for node in stored.astype(np.uint8).view("<u8").ravel()]
+
+
+States = Mapping[str, Any]
+"""The stages' states by name. A stage without an entry starts anew."""
+
+Correction = Callable[[SteppedModel, States], tuple[Mapping[str, Tensor], States]]
+"""(the model after the strategy's step, the stages' states) -> the arrays to replace in it, and the next states."""
+
+
+@dataclass(frozen=True)
+class Defended:
+    """A round's step, the next states, and the measurements. The ``states`` count even if the round has no step."""
+
+    outcome: Outcome | SkippedRound | ConfigurationError  # the step, or why there is none
+    states: States
+    measurements: Measurements = field(default_factory=Measurements)
+    correct: Correction | None = None  # None if no stage changes the model after the step

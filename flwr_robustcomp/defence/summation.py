@@ -14,19 +14,17 @@ import torch
 
 from flwr_robustcomp.compressors.by_array import ArraySum, Clipping, PackedArrays
 from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.columns import decoded_rows
 from flwr_robustcomp.compressors.identity import Identity
-from flwr_robustcomp.compressors.ops.columns import decoded_rows
 from flwr_robustcomp.compressors.payload import Payload, working_name
-from flwr_robustcomp.defence.notes import LoneArrays
+from flwr_robustcomp.defence.round import Ranges, Round, Terms
 from flwr_robustcomp.defence.stage import Stage
-from flwr_robustcomp.defence.survivors import REPORTED, Cause, Clipped, Survivors
+from flwr_robustcomp.defence.sums import SumByArray
+from flwr_robustcomp.defence.survivors import REPORTED, Cause, Clipped, LoneArrays, Survivors
 from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.rules import Rule
-from flwr_robustcomp.strategies.core.next_model import SumByArray
-from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.core.terms import Ranges, Terms
 
 __all__ = ["clip_arrays", "clipped_sum", "clipped_terms", "ruled_sum", "with_momentum"]
 

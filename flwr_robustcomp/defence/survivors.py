@@ -1,33 +1,180 @@
-"""`Survivors`, the updates, weights and clipping factors that pass from one defence stage to the next."""
+"""`Survivors`, which pass from one stage to the next, with their context, exclusions and notes."""
 
 from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from itertools import compress
-from typing import Any, TypeVar
+from typing import Any, Literal, Protocol, Self, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 from torch import Tensor
 
 from flwr_robustcomp.compressors.by_array import Clipping, Shapes
-from flwr_robustcomp.defence.context import Reference, RunContext
-from flwr_robustcomp.defence.exclusions import Exclusions
-from flwr_robustcomp.defence.notes import Directions
+from flwr_robustcomp.defence.budget import Budget, WeightedUpdates
+from flwr_robustcomp.defence.round import Round, Terms
+from flwr_robustcomp.defence.sums import SumByArray, as_dense
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters import Matrix, Vectors
+from flwr_robustcomp.filters import Beside, Filter, Matrix, Vectors
 from flwr_robustcomp.filters.rules.base import surviving_shares
-from flwr_robustcomp.filters.vectors import selection
-from flwr_robustcomp.filters.weights import capped
-from flwr_robustcomp.strategies.core.filtering import Budget, WeightedUpdates
-from flwr_robustcomp.strategies.core.next_model import SumByArray, as_dense
-from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.core.terms import Terms
+from flwr_robustcomp.filters.similarity import Cosines
+from flwr_robustcomp.filters.vectors import capped, selection
 
-__all__ = ["REPORTED", "Cause", "Clipped", "Filtered", "Survivors"]
+__all__ = [
+    "REPORTED",
+    "Cause",
+    "Clipped",
+    "Directions",
+    "Exclusions",
+    "Excuse",
+    "ExcusedDrops",
+    "Filtered",
+    "LoneArrays",
+    "OutsideScores",
+    "OwnArrays",
+    "Reference",
+    "RelaxedLimits",
+    "Root",
+    "RootUpdate",
+    "RunContext",
+    "Survivors",
+]
+
+Excuse = Literal["direction", "new site"]
+"""A reason for which `LengthScreen` lets an overlong update pass, to be clipped."""
+
+
+class Reference(Protocol):
+    """The server's own update in one round, which filters such as FLTrust's judge the nodes by."""
+
+    @property
+    def buffers(self) -> Mapping[str, Tensor] | None:
+        """Its values of the uncompressed buffers, if a filter trusts it."""
+
+    def beside(self, other: Beside) -> Beside:
+        """Return the filters' extra inputs, with this update added."""
+
+    def joined(self, aggregate: Tensor) -> Tensor:
+        """Mix this update into the aggregate."""
+
+
+RootUpdate = tuple[Tensor, Mapping[str, Tensor]]
+"""The root's update, shape (d,), and the model that it has trained."""
+
+
+class Root(Protocol):
+    """The server's training on clean examples."""
+
+    def asked(self, round_: Round, filters: Sequence[Filter], longest: float) -> Reference:
+        """Train if the ``filters`` need it."""
+
+    def update_from(self, round_: Round, model: Mapping[str, Tensor]) -> RootUpdate:
+        """Train from a model; raise `ConfigurationError` if that fails."""
+
+    def update_after(self, round_: Round, stepped: Iterable[tuple[str, Tensor]], trim: int) -> RootUpdate | None:
+        """Do the same from the model that a server would make of the ``stepped`` arrays; None if that is not finite."""
+
+
+@dataclass(frozen=True)
+class RunContext:
+    """The facts about a run that a stage may depend on."""
+
+    trim: int = 0  # how many of the round's updates may be Byzantine
+    seed: int = 0  # unknown to the nodes, outside simulations
+    step_size: float = 1.0
+    plain_steps: bool = False  # whether one model follows the mean of fresh updates, without a server optimiser
+    sampled: bool = False  # whether the round asked only some of the nodes
+    caps_sizes: bool = False  # whether the weighting is "vouched"
+    root: Root | None = None
+    corrected: bool = False  # whether the nodes may correct their training by arrays from the server, as in SCAFFOLD
+    excuses: Collection[Excuse] = ()  # the stages' `Stage.length_excuses` in this round
+
+
+@dataclass(frozen=True)
+class Exclusions:
+    """The ``nodes`` that are dropped for good: at ``most`` as many as may be Byzantine in the whole ``federation``.
+
+    Each of them uses up one of a round's t drops, so that `Survivors.suspects` leaves the other stages only the rest.
+    """
+
+    nodes: frozenset[int] = frozenset()
+    federation: frozenset[int] = frozenset()
+    most: int = 0
+
+    @classmethod
+    def of(cls, round_: Round, budget: Budget, trims: Sequence[int | float], connected: Iterable[int]) -> Self:
+        """Return the limit, without any nodes. A count in ``trims`` is one of the round's sample, and grows in proportion."""
+        federation = frozenset({*connected, *round_.nodes})
+        asked = max(1, budget.nodes, round_.asked)
+        size = max(asked, len(federation))
+        whole = replace(budget, accepted=size, missing=0, absent=0)
+        counts = [trim * size // asked if isinstance(trim, int) else whole.wanted(trim) for trim in trims]
+        return cls(federation=federation, most=max(counts, default=0))
+
+    def allows(self, nodes: Collection[int]) -> bool:
+        """Whether all these nodes could be Byzantine. Those that have left do not count."""
+        return len(self.federation.intersection(nodes)) <= self.most
+
+    def with_first(self, named: Iterable[int]) -> Self:
+        """Exclude as many of the ``named`` nodes as is allowed, in their order."""
+        present = [node for node in dict.fromkeys(named) if node in self.federation]
+        return replace(self, nodes=frozenset(present[: self.most]))
+
+
+@dataclass(frozen=True)
+class Directions:
+    """The cosines of a round's updates with each other, and with the last round's."""
+
+    nodes: Sequence[int]  # the ids of the rows of ``cosines``: the nodes whose updates have a direction
+    cosines: Cosines
+    hindsight: Mapping[int, float]  # by node id, this round's support for its last update, in standard deviations
+    dispersion: float = 1.0  # of the cosines over the run: 1 if all pairs of nodes are about equally alike, and else more
+    agreement: float = 0.0  # the `Cosines.agreement` when the run began
+    differing: Collection[int] = ()  # the nodes whose updates oppose this round mildly
+    consistency: float = 0.0  # the `Cosines.consistency` over the run so far
+    settled: bool = False  # whether the run, or a node that joined it later, began on a model that its updates only adjust
+
+
+@dataclass(frozen=True)
+class OutsideScores:
+    """A judgement of the updates that does not come from the other nodes."""
+
+    scores: Mapping[int, float] = field(default_factory=dict)  # by node id, in standard deviations; negative is harmful
+    cleared: Collection[int] = ()  # the nodes that should keep their weight, whatever the others say
+
+
+@dataclass(frozen=True)
+class RelaxedLimits:
+    """The permission for an update to have another shape than the majority's. Its presence is all that it says."""
+
+
+@dataclass(frozen=True)
+class LoneArrays:
+    """The arrays that stay unchanged, because too few nodes have trained them."""
+
+    trainers: Mapping[str, list[int]]  # by array name, the ids of these nodes
+
+
+@dataclass(frozen=True)
+class OwnArrays:
+    """The arrays that a few nodes may train by themselves, so that the majority's values in them are no standard."""
+
+    indices: frozenset[int] = frozenset()  # into `Survivors.array_names`
+
+
+@dataclass(frozen=True)
+class ExcusedDrops:
+    """The nodes whose drop says nothing about their data, so that it should raise no finding."""
+
+    nodes: frozenset[int] = frozenset()
+
+    def including(self, nodes: Collection[int]) -> ExcusedDrops:
+        """Return a copy with more nodes."""
+        return ExcusedDrops(self.nodes.union(nodes))
+
 
 Note = TypeVar("Note")
 

@@ -12,8 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor, Payload
-from flwr_robustcomp.compressors.packing.padding import Padding
-from flwr_robustcomp.compressors.packing.untouched import IdleSlices
+from flwr_robustcomp.compressors.packing.padding import IdleSlices, Padding
 
 __all__ = ["Group", "Metrics", "Update", "combine_norms", "common_to_most", "sort_norm"]
 

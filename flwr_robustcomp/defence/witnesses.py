@@ -10,12 +10,12 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.defence.buffers import Buffers
+from flwr_robustcomp.defence.packed_updates import PackedUpdates, Stratum, cosines_with_witnesses, draw_blocks
 from flwr_robustcomp.defence.stage import Stage
 from flwr_robustcomp.defence.survivors import Survivors
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.similarity import Cosines
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, Stratum, cosines_with_witnesses, draw_blocks
 
 __all__ = ["MOST_ENTRIES", "MOST_WITNESSES", "Witnesses", "unit_updates"]
 

@@ -11,25 +11,15 @@ from flwr_robustcomp._internal.lazy import Registry, lazy_exports
 
 if TYPE_CHECKING:
     from flwr_robustcomp.filters.base import Bounds, Filter, chain, kept_rows
-    from flwr_robustcomp.filters.bucketing import Bucketing
-    from flwr_robustcomp.filters.caf import CAF
-    from flwr_robustcomp.filters.centred_clipping import CentredClipping
-    from flwr_robustcomp.filters.clipping import AdaptiveClipping, LooseClipping, NormClipping
-    from flwr_robustcomp.filters.dnc import DnC
-    from flwr_robustcomp.filters.fl_trust import FLTrust
-    from flwr_robustcomp.filters.flame import Flame
-    from flwr_robustcomp.filters.fools_gold import FoolsGold
-    from flwr_robustcomp.filters.geometric_median import GeometricMedian
-    from flwr_robustcomp.filters.length import Length
-    from flwr_robustcomp.filters.multi_krum import MultiKrum
-    from flwr_robustcomp.filters.nearest_neighbor_mixing import NearestNeighborMixing
-    from flwr_robustcomp.filters.norm import Norm
-    from flwr_robustcomp.filters.over_time import OverTime
-    from flwr_robustcomp.filters.sign_guard import SignGuard
+    from flwr_robustcomp.filters.centres import CentredClipping, GeometricMedian
+    from flwr_robustcomp.filters.clipping import AdaptiveClipping, Length, LooseClipping, Norm, NormClipping
+    from flwr_robustcomp.filters.clusters import Flame, MultiKrum, SignGuard
+    from flwr_robustcomp.filters.histories import FoolsGold, OverTime
+    from flwr_robustcomp.filters.mixing import Bucketing, NearestNeighborMixing
+    from flwr_robustcomp.filters.rooted import FLTrust, Zeno
     from flwr_robustcomp.filters.similarity import VectorSpread
-    from flwr_robustcomp.filters.spectral import Directions, Spectral
+    from flwr_robustcomp.filters.spectral import CAF, Directions, DnC, Spectral
     from flwr_robustcomp.filters.vectors import Beside, Matrix, Root, Vectors
-    from flwr_robustcomp.filters.zeno import Zeno
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
 
@@ -68,25 +58,25 @@ __all__ = [
 FILTERS: Registry[type[Filter]] = Registry.of(
     {
         "adaptive-clipping": "filters.clipping:AdaptiveClipping",
-        "bucketing": "filters.bucketing:Bucketing",
-        "caf": "filters.caf:CAF",
-        "centred-clipping": "filters.centred_clipping:CentredClipping",
+        "bucketing": "filters.mixing:Bucketing",
+        "caf": "filters.spectral:CAF",
+        "centred-clipping": "filters.centres:CentredClipping",
         "directions": "filters.spectral:Directions",
-        "dnc": "filters.dnc:DnC",
-        "fl-trust": "filters.fl_trust:FLTrust",
-        "flame": "filters.flame:Flame",
-        "fools-gold": "filters.fools_gold:FoolsGold",
-        "geometric-median": "filters.geometric_median:GeometricMedian",
-        "length": "filters.length:Length",
+        "dnc": "filters.spectral:DnC",
+        "fl-trust": "filters.rooted:FLTrust",
+        "flame": "filters.clusters:Flame",
+        "fools-gold": "filters.histories:FoolsGold",
+        "geometric-median": "filters.centres:GeometricMedian",
+        "length": "filters.clipping:Length",
         "loose-clipping": "filters.clipping:LooseClipping",
-        "multi-krum": "filters.multi_krum:MultiKrum",
-        "nearest-neighbor-mixing": "filters.nearest_neighbor_mixing:NearestNeighborMixing",
-        "norm": "filters.norm:Norm",
+        "multi-krum": "filters.clusters:MultiKrum",
+        "nearest-neighbor-mixing": "filters.mixing:NearestNeighborMixing",
+        "norm": "filters.clipping:Norm",
         "norm-clipping": "filters.clipping:NormClipping",
-        "over-time": "filters.over_time:OverTime",
-        "sign-guard": "filters.sign_guard:SignGuard",
+        "over-time": "filters.histories:OverTime",
+        "sign-guard": "filters.clusters:SignGuard",
         "spectral": "filters.spectral:Spectral",
-        "zeno": "filters.zeno:Zeno",
+        "zeno": "filters.rooted:Zeno",
     }
 )
 """Every filter by the name that strategies and scenarios use."""

@@ -18,8 +18,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.filters.vectors import Matrix, Vectors, scaled_vectors
-from flwr_robustcomp.filters.weights import counted_shares
+from flwr_robustcomp.filters.vectors import Matrix, Vectors, counted_shares, scaled_vectors
 
 __all__ = [
     "Bounds",

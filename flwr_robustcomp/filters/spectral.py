@@ -1,4 +1,4 @@
-"""Spectral filters, which drop the updates responsible for an outlying eigenvalue of the scatter matrix."""
+"""Spectral filters, which act on the updates that make one direction stand out."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from flwr_robustcomp.filters.base import Filter, kept_rows
 from flwr_robustcomp.filters.similarity import VectorSpread, eigenvalue_ratio, spread_of, spread_seen
 from flwr_robustcomp.filters.vectors import Beside, Matrix, Vectors, centred, is_rounding
 
-__all__ = ["Directions", "Spectral", "VectorSpread", "eigenvalue_ratio", "spread_of", "spread_seen"]
+__all__ = ["CAF", "Directions", "DnC", "Spectral", "VectorSpread", "eigenvalue_ratio", "spread_of", "spread_seen"]
 
 _STEPS = 8
 """`Spectral` drops outliers in about this many batches. One at a time is slower, and was no better on a regression task."""
@@ -228,3 +228,179 @@ class Directions(Filter):
         """Run the spectral filter on the vectors scaled to unit norm, and return the selection matrix of those it keeps."""
         units = Vectors.of_gram(vectors.cosines, Beside(weights=vectors.weights, dimension=vectors.dimension))
         return Spectral(trim, self.slack, self.resume_slack).combine(units, trim)
+
+
+@dataclass(frozen=True)
+class DnC(Filter):
+    """Divide and conquer: drop the ``factor * trim`` vectors with the largest projections on the top singular direction.
+
+    Parameters
+    ----------
+    trim : int or float
+        t, the number of Byzantine vectors to expect.
+    factor : float
+        c, positive and finite: each pass drops q = ceil(c t) vectors.
+    iterations : int
+        n, the number of passes, at least 1; n q vectors are dropped in total.
+
+    Notes
+    -----
+    Shejwalkar and Houmansadr 2021, Algorithm 2. With v the leading right singular vector of the centred vectors, the score of
+    a vector is <x_i - mean, v>^2, which is lambda_1 u_i^2 for the centred Gram matrix's top eigenpair (lambda_1, u).
+
+    *Differences from the paper.* The paper scores a random subset of coordinates, draws that subset n times, and keeps the
+    vectors that pass every draw. Here the m x m Gram matrix covers all coordinates (the sketch of `RobustCompressed` subsamples
+    them), so each pass works on the survivors of the previous one. DnC drops vectors in every round; `Spectral` adds a stopping
+    rule.
+
+    *Norm bound.* One pass gives none for t > 1: it detects only one of two huge, orthogonal Byzantine vectors. Put a filter
+    that bounds lengths before it, as in ``"norm-clipping+dnc"``. With n >= t passes there is a bound. Either every pass drops a
+    Byzantine vector, and none is left; or some pass drops only honest ones. In that pass, let b <= t of the k vectors be
+    Byzantine and h = k - b honest, with norms at most R. Along v, let mu >= 0 be the mean, and D the largest distance of a
+    Byzantine vector from it. A dropped honest vector is farther, so D <= R + mu. The sum along v is k mu <= h R + b (mu + D),
+    so that R + mu <= 2 h R / (h - b). All other distances are at most R + mu, too, and lambda_1 <= k (2 h R / (h - b))^2.
+    Further drops do not raise lambda_1. Of the l = m - n q vectors at the end at most t are Byzantine, and their mean is within
+    sqrt(t lambda_1 / (l (l - t))) of that of the honest ones, as for `Spectral`.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.filters import DnC, Vectors, chain
+    >>> x = np.array([[1.0, 0.0], [1.0, 0.1], [1.0, -0.1], [1.1, 0.0], [-9.0, 0.0]])
+    >>> chain([DnC(trim=1)], Vectors.of_gram(x @ x.T))
+    array([0.25, 0.25, 0.25, 0.25, 0.  ])
+    """
+
+    factor: float = 1.0
+    iterations: int = 1
+
+    name: ClassVar[str] = "dnc"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require(0 < self.factor < math.inf, "factor", self.factor, "positive and finite")
+        require(isinstance(self.iterations, int) and self.iterations >= 1, "iterations", self.iterations, "at least 1")
+
+    def least(self, trim: int) -> int:
+        """Return the minimum number of input vectors: enough for an honest majority (2 trim + 1), and for one to be kept."""
+        return max(2 * trim, self.iterations * self._dropped(trim)) + 1
+
+    def left(self, m: int, trim: int) -> int:
+        """Return how many of the m vectors remain after all iterations, each of which drops ceil(factor * trim)."""
+        return m - self.iterations * self._dropped(trim)
+
+    def norm_bound(self, m: int, trim: int) -> float:
+        """Bound the norm of the kept vectors' mean, as a multiple of the largest honest norm; inf if iterations < ``trim``."""
+        left = self.left(m, trim)
+        honest = left + self._dropped(trim) - trim
+        if self.iterations < trim or honest <= trim or left <= trim:
+            return math.inf
+        return 1 + 2 * honest / (honest - trim) * math.sqrt(trim * m / (left * (left - trim)))
+
+    def combine(self, vectors: Vectors, trim: int) -> Matrix:
+        """In each iteration, drop the vectors farthest along the top principal direction; stop if the rest are all equal."""
+        kept = np.arange(len(vectors))
+        for _ in range(self.iterations):
+            gram = vectors.gram[np.ix_(kept, kept)]
+            values, axes = np.linalg.eigh(centred(gram))
+            if is_rounding(float(values[-1]), gram):
+                break
+            farthest = np.argsort(-np.square(axes[:, -1]), kind="stable")[: self._dropped(trim)]
+            kept = np.delete(kept, farthest)
+        return kept_rows(kept, len(vectors))
+
+    def _dropped(self, trim: int) -> int:
+        """Return the number of vectors dropped per pass, ceil(factor * trim), tolerating floating-point error."""
+        return math.ceil(self.factor * trim - 1e-9)
+
+
+_ROUNDING = 1e-9
+"""The CAF filter shrinks each vector's weight by a factor per step. A factor below this is rounding error, and is set to 0."""
+
+
+@dataclass(frozen=True)
+class CAF(Filter):
+    """The covariance-bound agnostic filter: a weighted mean that down-weights outliers along the top principal direction.
+
+    Parameters
+    ----------
+    trim : int or float
+        t, the number of Byzantine vectors to expect.
+
+    Notes
+    -----
+    Allouah, Guerraoui and Stephan 2025 (CAF). Each of the m vectors x_i starts with weight c_i = 1. A step computes the
+    weighted mean mu, and the top eigenvalue lambda and eigenvector v of the weighted covariance. It scores each vector by
+    tau_i = <x_i - mu, v>^2, and multiplies c_i by 1 - tau_i / max_j tau_j. Steps repeat while the total weight C exceeds
+    m - 2 t, and the mu with the smallest lambda is returned. Unlike the filters that it descends from (Diakonikolas et al.
+    2016) it needs no bound on the honest covariance.
+
+    Inner products suffice. Let K be the Gram matrix of the x_i - mu, and S = diag(sqrt(c_i / C)). Then S K S has the
+    covariance's eigenvalues, and its top eigenvector u gives tau_i = (K S u)_i^2 / lambda. The largest tau is taken among the
+    vectors that still have a weight. So each step takes all weight from one of them, and there are at most m steps. A vector
+    with zero weight has no further influence, whatever its norm.
+
+    *Norm bound*, with h honest vectors of norm at most R and b <= t Byzantine ones, h > b. While the Byzantine vectors
+    contribute more to sum_i c_i tau_i, the honest ones lose less weight. Then less than 2 t is lost in total, and the filter
+    continues. So there is a first step s where they do not contribute more. Let C_h and C_b be the honest and Byzantine weights
+    at s: C_h - C_b >= h - b. Let Delta be the distance of their means along v. Then sum_i c_i tau_i over the honest vectors is
+    at most C_h R^2 + C_h C_b^2 Delta^2 / C^2, and over the Byzantine ones at least C_b C_h^2 Delta^2 / C^2. That gives
+    Delta^2 <= R^2 C^2 / (C_b (C_h - C_b)). Hence lambda <= 2 C_h^2 R^2 / (C (C_h - C_b)) <= L R^2 at s, with L = 2 h / (h - b).
+    The same bound holds for the returned mean.
+
+    Wherever lambda <= L R^2, mu is within R sqrt(L C_b / C_h) of the honest mean, and C_b / C_h <= b / h until step s. After
+    that, weights only fall: the second moment about the mu of step s stays at most m L R^2, and with C > m - 2 t the mean has
+    moved by at most R sqrt(L m / (m - 2 t)).
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.filters import CAF, Vectors, chain
+    >>> x = np.array([[1.0, 0.0], [1.0, 0.1], [1.0, -0.1], [1.1, 0.0], [-9.0, 0.0]])
+    >>> (chain([CAF(trim=1)], Vectors.of_gram(x @ x.T)) @ x).round(1)
+    array([1., 0.])
+    """
+
+    name: ClassVar[str] = "caf"
+
+    def left(self, m: int, trim: int) -> int:
+        """Return the number of output vectors, which is always 1: a weighted mean of the inputs."""
+        return 1
+
+    def norm_bound(self, m: int, trim: int) -> float:
+        """Bound the output's norm, as a multiple of the largest honest norm; inf unless ``trim`` is below m/2.
+
+        With t = ``trim`` and h = m - t, the bound is 1 + sqrt(2 h / (h - t)) (sqrt(t / h) + sqrt(m / (m - 2 t))).
+        """
+        if 2 * trim >= m:
+            return math.inf
+        honest = m - trim
+        return 1 + math.sqrt(2 * honest / (honest - trim)) * (math.sqrt(trim / honest) + math.sqrt(m / (m - 2 * trim)))
+
+    def combine(self, vectors: Vectors, trim: int) -> Matrix:
+        """Down-weight outliers repeatedly; return the weights, shape (1, m), that gave the least top covariance eigenvalue."""
+        m = len(vectors)
+        weights = np.ones(m)
+        best, smallest = weights / m, math.inf
+        while True:
+            alive = np.flatnonzero(weights)
+            shares = weights[alive] / weights[alive].sum()
+            gram = vectors.gram[np.ix_(alive, alive)]  # zero-weight vectors must not add rounding errors
+            value, projections = _leading(gram, shares)
+            if value < smallest:
+                best, smallest = np.zeros(m), value
+                best[alive] = shares
+            if is_rounding(value, np.sqrt(np.outer(shares, shares)) * gram):
+                return best[None, :]  # the remaining vectors are identical
+            left = 1 - np.square(projections / np.abs(projections).max())
+            # Drop copies of the farthest vector too: a weight left over from rounding would steer the next step.
+            weights[alive] *= np.where(left > _ROUNDING, left, 0.0)
+            if weights.sum() <= m - 2 * trim:
+                return best[None, :]
+
+
+def _leading(gram: Matrix, shares: Matrix) -> tuple[float, Matrix]:
+    """Run PCA with sample weights ``shares``; return the top eigenvalue and each vector's unnormalised score on that axis."""
+    roots, about = np.sqrt(shares), centred(gram, shares)
+    values, axes = np.linalg.eigh(roots[:, None] * about * roots)
+    return float(values[-1]), about @ (roots * axes[:, -1])

@@ -15,10 +15,10 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask, read_mask
 from flwr_robustcomp.compressors.coding.values import as_numpy, rounded, values_from_bytes, values_to_bytes
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes, rotate
-from flwr_robustcomp.compressors.ops.norms import magnitudes, squares
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, Payload, torch_dtype, working_dtype
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK, block_sizes, rotate
+from flwr_robustcomp.ops.norms import magnitudes, squares
 from flwr_robustcomp.randomness import random_signs, splitmix64
 from flwr_robustcomp.wire.packed import IDENTITY, pack_encoded
 

@@ -11,15 +11,10 @@ from typing import TYPE_CHECKING
 from flwr_robustcomp._internal.lazy import lazy_exports
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.observers.board import Board
-    from flwr_robustcomp.observers.every import Every
+    from flwr_robustcomp.observers.exporters import OpenTelemetry, Prometheus
     from flwr_robustcomp.observers.json_log import JsonLog
-    from flwr_robustcomp.observers.mlflow import MLflow
-    from flwr_robustcomp.observers.opentelemetry import OpenTelemetry
-    from flwr_robustcomp.observers.prometheus import Prometheus
-    from flwr_robustcomp.observers.recorder import Recorder
-    from flwr_robustcomp.observers.tensorboard import TensorBoard
-    from flwr_robustcomp.observers.wandb import WandB
+    from flwr_robustcomp.observers.recorder import Every, Recorder
+    from flwr_robustcomp.observers.trackers import Board, MLflow, TensorBoard, WandB
     from flwr_robustcomp.strategies.observer import Observer
 else:
     __getattr__, __dir__ = lazy_exports(__name__)

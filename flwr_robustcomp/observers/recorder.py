@@ -1,4 +1,4 @@
-"""An observer that records a deployment in the simulations' file format, for `robustcomp watch` and `report`."""
+"""`Recorder`, which records a deployment for `robustcomp watch` and `report`, and `Every`, which joins observers."""
 
 from __future__ import annotations
 
@@ -9,17 +9,16 @@ from typing import Literal
 from flwr_robustcomp._internal.metric_names import better_of
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, read_curves
-from flwr_robustcomp.observers.records.presence import Presence
+from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, Presence, read_cells, read_curves
 from flwr_robustcomp.observers.records.record import Recorder as Lines
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.round_record import deployed_record
 from flwr_robustcomp.observers.records.schema import BY_ROUND, FORMAT
-from flwr_robustcomp.strategies.observer import EVENTS_FILE, Metrics, Observer
+from flwr_robustcomp.strategies.observer import EVENTS_FILE, Metrics, Observer, harmless
 from flwr_robustcomp.strategies.report import RoundReport, RunId
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["Recorder"]
+__all__ = ["Every", "Recorder"]
 
 
 class Recorder(Observer):
@@ -193,3 +192,54 @@ class Recorder(Observer):
     def _append(self, file: str, line: RoundRecord) -> None:
         with Lines(self.folder / file) as lines:
             lines({"cell": self._cell, **line})
+
+
+class Every(Observer):
+    """Forward each event to several observers, in order; a failure in one does not affect the others.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp import L1Sign, NormThreshold
+    >>> from flwr_robustcomp.observers import Every, JsonLog, Recorder
+    >>> observers = Every(Recorder("records"), JsonLog())
+    >>> strategy = NormThreshold(compressor=L1Sign(), on_round=observers)
+    """
+
+    def __init__(self, *observers: Observer) -> None:
+        for observer in observers:
+            require(isinstance(observer, Observer), "observers", observer, "observers")
+        self.observers = observers
+
+    def __call__(self, report: RoundReport) -> None:
+        """Forward a training round's report to each observer."""
+        for observer in self.observers:
+            with harmless(observer):
+                observer(report)
+
+    def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:
+        """Forward an evaluation to each observer."""
+        for observer in self.observers:
+            with harmless(observer):
+                observer.evaluated(server_round, metrics, seconds)
+
+    def run_started(self, after_round: int, planned_rounds: int | None, run: RunId | None) -> None:
+        """Forward a run's start to each observer."""
+        for observer in self.observers:
+            with harmless(observer):
+                observer.run_started(after_round, planned_rounds, run)
+
+    def run_ended(self, *, finished: bool) -> None:
+        """Forward a run's end to each observer."""
+        for observer in self.observers:
+            with harmless(observer):
+                observer.run_ended(finished=finished)
+
+    def record_folders(self) -> list[Path]:
+        """Return the folders of all observers."""
+        return [folder for observer in self.observers for folder in observer.record_folders()]
+
+    def close(self) -> None:
+        """Close each observer."""
+        for observer in self.observers:
+            with harmless(observer):
+                observer.close()

@@ -13,8 +13,7 @@ from flwr_robustcomp._internal.lazy import lazy_exports
 if TYPE_CHECKING:
     from flwr_robustcomp.errors import WorkerError
     from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
-    from flwr_robustcomp.simulations.engines.grid import LocalGrid, run_server_app
-    from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
+    from flwr_robustcomp.simulations.engines.grid import InProcessGrid, LocalGrid, run_server_app
     from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
     from flwr_robustcomp.simulations.runs.run import run_scenario
     from flwr_robustcomp.simulations.scenario import Scenario

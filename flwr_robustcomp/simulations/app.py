@@ -22,7 +22,7 @@ from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.clients.training_data import poison_of
 from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.errors import ConfigurationError, NodeError, in_words, require
-from flwr_robustcomp.observers.records.lone_file import LoneRecorder
+from flwr_robustcomp.observers.records.curves import LoneRecorder
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.round_record import simulated_record
 from flwr_robustcomp.randomness import seeded_globals
@@ -31,12 +31,12 @@ from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batc
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.engines.incidents import is_refusal, traceback_of
 from flwr_robustcomp.simulations.problems.base import draws_minibatches, true_labels
-from flwr_robustcomp.simulations.records.attacked import absence_of_attack
+from flwr_robustcomp.simulations.records.caveats import absence_of_attack
 from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.simulations.scenario.attacker_data import attacker_data
 from flwr_robustcomp.simulations.scenario.setup import (
+    attacker_data,
     check_components,
     knowledge_of,
     make_strategy,

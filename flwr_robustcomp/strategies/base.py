@@ -23,17 +23,18 @@ from flwr_robustcomp.compressors.packing import Granularity, Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.construction import copied
+from flwr_robustcomp.defence.round import Outcome, Round
+from flwr_robustcomp.defence.server_step import check_vectors
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.strategies.flower.builtin import check_nodes, is_overridden, is_user_code, start_arguments
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
+from flwr_robustcomp.strategies.nodes.directory import renumbered
 from flwr_robustcomp.strategies.nodes.ledger import Count
-from flwr_robustcomp.strategies.nodes.renumbering import renumbered
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, Sampler, gather_nodes
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
@@ -44,7 +45,6 @@ from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.server import Aggregate, Server, StagedDefence
 from flwr_robustcomp.strategies.server.transport import Transport
-from flwr_robustcomp.strategies.server_step import check_vectors
 from flwr_robustcomp.strategies.state import Entry, Tensors
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.downlink import Downlink

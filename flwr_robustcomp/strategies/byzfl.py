@@ -18,14 +18,14 @@ from torch import Tensor
 from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.component import Component, build
+from flwr_robustcomp.defence.budget import checked_length_screen, largest_kept_norm, overlong_norms
+from flwr_robustcomp.defence.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.defence.server_step import check_step_size, check_vectors
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import check_trim, trim_of
-from flwr_robustcomp.filters.length import FACTOR
+from flwr_robustcomp.filters.clipping import FACTOR
 from flwr_robustcomp.randomness import secret_seed, seeded_torch
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
-from flwr_robustcomp.strategies.core.filtering import checked_length_screen, largest_kept_norm, overlong_norms
-from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.server_step import check_step_size, check_vectors
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["ByzFL", "classes_of"]

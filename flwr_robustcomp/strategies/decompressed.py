@@ -12,9 +12,10 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.compressors.packing import Granularity, Packing
+from flwr_robustcomp.defence.round import Outcome, Round
+from flwr_robustcomp.defence.server_step import check_step_size
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.base import CompressedStrategy, EvaluateFn, SharedOptions
-from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_nodes, check_parameters, is_overridden, layers_of
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
@@ -25,7 +26,6 @@ from flwr_robustcomp.strategies.protected import Protected
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
-from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.flower import LOG

@@ -14,13 +14,11 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.defence.chain import Defence, state_of
-from flwr_robustcomp.defence.filter_chain import MEMORY_RECORD
+from flwr_robustcomp.defence.filter_chain import MEMORY_RECORD, SKETCH_SIZE, Memory
 from flwr_robustcomp.defence.groups import GROUPS, GroupPast
-from flwr_robustcomp.defence.result import States
-from flwr_robustcomp.defence.stage import Stage
+from flwr_robustcomp.defence.packed_updates import PackedUpdates
+from flwr_robustcomp.defence.stage import Stage, States
 from flwr_robustcomp.errors import ConfigurationError, printable, require
-from flwr_robustcomp.strategies.core.memory import SKETCH_SIZE, Memory
-from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.state import Entry, Tensors, from_records, to_records
 
 __all__ = ["SEED_RECORD", "check_memory", "load_defence", "save_defence"]

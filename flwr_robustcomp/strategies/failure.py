@@ -18,7 +18,7 @@ from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.callers import local_of
 from flwr_robustcomp.wire.flower.supernode import flower_home
-from flwr_robustcomp.wire.model_file import write_npz
+from flwr_robustcomp.wire.npy import write_npz
 
 __all__ = ["HandOver", "Run"]
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-from flwr_robustcomp.defence.log import ROOT
+from flwr_robustcomp.defence.measurements import ROOT
 
 __all__ = ["ROOT", "Finding", "Level", "grouped", "ranked", "table"]
 

@@ -13,20 +13,20 @@ from flwr.app import ArrayRecord, ConfigRecord, Message
 from flwr.serverapp import Grid
 from torch import Tensor
 
-from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS
 from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.defence.budget import Weighting, verdicts
+from flwr_robustcomp.defence.round import Outcome, Round, SkippedRound, in_content_order, in_node_order
+from flwr_robustcomp.defence.server_step import check_step_size
 from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import check_trim, trim_of
-from flwr_robustcomp.filters.norm import shortest
+from flwr_robustcomp.filters.clipping import shortest
+from flwr_robustcomp.ops.norms import NORM_ORDERS
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
-from flwr_robustcomp.strategies.core.filtering import Weighting, verdicts
-from flwr_robustcomp.strategies.core.guarantee import guarantee_line
-from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, in_content_order, in_node_order
 from flwr_robustcomp.strategies.flower.private import enclosing_wrapper
+from flwr_robustcomp.strategies.guarantee import guarantee_line
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes
 from flwr_robustcomp.strategies.round_plan import RoundPlan
-from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.theory import Theorem
 from flwr_robustcomp.theory.coverage import Adversary
 from flwr_robustcomp.wire.flower import LOG

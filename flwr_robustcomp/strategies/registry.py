@@ -16,8 +16,7 @@ from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.component import Component, build, parameters_of, resolve
 from flwr_robustcomp.compressors.packing import OWN_COMPRESSOR, Packing, reported_norm, with_own_compressor
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES, TREE_NAMES, TREES_REFUSED, check_named
-from flwr_robustcomp.strategies.flower.by_share import BY_SHARE
+from flwr_robustcomp.strategies.flower.builtin import BY_SHARE, FLOWER_STRATEGIES, TREE_NAMES, TREES_REFUSED, check_named
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, ServerStep
@@ -37,19 +36,19 @@ __all__ = [
 
 OURS: Registry[type[CompressedStrategy]] = Registry.of(
     {
-        "align-ins": "strategies.align_ins:AlignIns",
+        "align-ins": "strategies.baselines:AlignIns",
         "byz-ef21": "strategies.research.byz_ef21:ByzEF21",
         "byzfl": "strategies.byzfl:ByzFL",
-        "cclip": "strategies.research.cclip:CClip",
-        "fed-nl": "strategies.research.fed_nl:FedNL",
-        "fl-detector": "strategies.research.fl_detector:FLDetector",
-        "flame": "strategies.research.noisy_means:NoisyFlame",
-        "majority-vote": "strategies.majority_vote:SignMajorityVote",
-        "node-momentum": "strategies.research.node_momentum:NodeMomentum",
+        "cclip": "strategies.research.published:CClip",
+        "fed-nl": "strategies.research.byz_ef21:FedNL",
+        "fl-detector": "strategies.research.published:FLDetector",
+        "flame": "strategies.research.published:NoisyFlame",
+        "majority-vote": "strategies.baselines:SignMajorityVote",
+        "node-momentum": "strategies.research.node_vectors:NodeMomentum",
         "norm-threshold": "strategies.norm_threshold:NormThreshold",
         "robust-compressed": "strategies.robust_compressed:RobustCompressed",
-        "robust-learning-rate": "strategies.research.robust_learning_rate:RobustLearningRate",
-        "weak-dp": "strategies.research.noisy_means:WeakDP",
+        "robust-learning-rate": "strategies.research.published:RobustLearningRate",
+        "weak-dp": "strategies.research.published:WeakDP",
     }
 )
 
@@ -67,11 +66,11 @@ _RESERVED = {*_OURS_ALONE, *signature_of(FedAvg.__init__).parameters}
 
 STEPS: Registry[type[ServerStep]] = Registry.of(
     {
-        "adam": "strategies.server_step:Adam",
-        "damped-newton": "strategies.server_step:DampedNewton",
-        "momentum": "strategies.server_step:Momentum",
-        "nesterov": "strategies.server_step:Nesterov",
-        "plain": "strategies.server_step:Plain",
+        "adam": "defence.server_step:Adam",
+        "damped-newton": "defence.server_step:DampedNewton",
+        "momentum": "defence.server_step:Momentum",
+        "nesterov": "defence.server_step:Nesterov",
+        "plain": "defence.server_step:Plain",
     }
 )
 """The server optimisers, by their names in run configs."""

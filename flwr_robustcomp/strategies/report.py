@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeVar
 
 from flwr.app import MetricRecord
 
-from flwr_robustcomp.defence.log import listed, node_label
+from flwr_robustcomp.defence.measurements import listed, node_label
 from flwr_robustcomp.defence.verdicts import NO_GARBAGE, Reason, Rejection, Verdict
 from flwr_robustcomp.filters import VectorSpread
 from flwr_robustcomp.roster import PARTITION

@@ -16,34 +16,32 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.compressors.by_array import has_ranges
-from flwr_robustcomp.compressors.ops.columns import RUN
+from flwr_robustcomp.compressors.columns import RUN
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.construction import constructed, replaced
+from flwr_robustcomp.defence.budget import Weighting, check_rule_fits_packing
 from flwr_robustcomp.defence.chain import Defence
-from flwr_robustcomp.defence.changes import StageChanges
-from flwr_robustcomp.defence.checks import check_filters, checked_seed
 from flwr_robustcomp.defence.choice import StageChoice
-from flwr_robustcomp.defence.default import DEFENCE, RECIPE, Chain, VectorKind, default_chain
-from flwr_robustcomp.defence.log import Notice, log_new
-from flwr_robustcomp.defence.root.trusted_root import RootFunction, TrustedRoot, checked_root
+from flwr_robustcomp.defence.default import DEFENCE, RECIPE, Chain, StageChanges, VectorKind, default_chain
+from flwr_robustcomp.defence.filter_chain import Memory, check_filters, checked_memory, checked_seed
+from flwr_robustcomp.defence.measurements import Notice, log_new
+from flwr_robustcomp.defence.round import Outcome, Round
+from flwr_robustcomp.defence.server_step import Adam, Plain, ServerStep
 from flwr_robustcomp.defence.stage import Stage
+from flwr_robustcomp.defence.sums import SumByArray
 from flwr_robustcomp.errors import require, require_one_of
 from flwr_robustcomp.filters import FILTERS, Filter
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.rules import RULES, Mean, Rule
 from flwr_robustcomp.roster import RosterSource, load_roster
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
-from flwr_robustcomp.strategies.core.filtering import Weighting, check_rule_fits_packing
-from flwr_robustcomp.strategies.core.memory import Memory, checked_memory
-from flwr_robustcomp.strategies.core.next_model import SumByArray
-from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence_records import SEED_RECORD, check_memory, load_defence, save_defence
 from flwr_robustcomp.strategies.monitoring.settings import log_settings, roster_warnings
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes
+from flwr_robustcomp.strategies.root import RootFunction, TrustedRoot, checked_root
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.server import Aggregate, StagedDefence, StageStates
-from flwr_robustcomp.strategies.server_step import Adam, Plain, ServerStep
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["DEFENCE", "RECIPE", "RobustCompressed", "default_filters"]
@@ -314,7 +312,7 @@ class RobustCompressed(CompressedStrategy):
             )
         if len(self.filters) == 1 and type(self.filters[0]) is FILTERS["norm"] and isinstance(self.rule, Mean):
             return None
-        from flwr_robustcomp.strategies.core.guarantee import length_line  # noqa: PLC0415 - a run does not need it
+        from flwr_robustcomp.strategies.guarantee import length_line  # noqa: PLC0415 - a run does not need it
 
         return INFO, length_line(self.filters, self.rule, nodes, trim_of(self.trim, nodes), self.norm_bound(nodes))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from flwr_robustcomp.strategies.core.round import Conditions
+from flwr_robustcomp.defence.round import Conditions
 
 __all__ = ["RoundPlan"]
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from flwr_robustcomp.clients import LabelAttack, UpdateAttack
-from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.simulations.attacks import Collusion, Seen
 from flwr_robustcomp.simulations.attacks.base import Model, Tried
 from flwr_robustcomp.testing.promise import Promise, gaussian, hold, hold_all, promise, rng

@@ -13,9 +13,9 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Compressor, Payload
-from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, vector_norm
 from flwr_robustcomp.compressors.payload import working_dtype
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.ops.norms import NORM_ORDERS, vector_norm
 from flwr_robustcomp.testing.promise import Promise, dtypes, gaussian, hold, hold_all, promise, rng, tolerance, vectors
 
 __all__ = ["COMPRESSOR_PROMISES", "PAYLOAD_PROMISES", "check_compressor"]

@@ -17,11 +17,11 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from flwr_robustcomp.clients import CompressionMod
+from flwr_robustcomp.defence.sums import as_dense
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import CompressedStrategy, Outcome, Round
-from flwr_robustcomp.strategies.core.next_model import as_dense
 from flwr_robustcomp.testing.promise import Promise, gaussian, hold, hold_all, promise, rng
 from flwr_robustcomp.wire import to_arrays
 from flwr_robustcomp.wire.flower import LOG

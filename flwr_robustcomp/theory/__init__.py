@@ -50,19 +50,13 @@ if TYPE_CHECKING:
     from flwr_robustcomp.compressors.payload import Adversary
     from flwr_robustcomp.privacy import noise_for, privacy_spent
     from flwr_robustcomp.theory.conditions import Form, Theorem, needed_delta
-    from flwr_robustcomp.theory.error_feedback import ErrorFeedback
     from flwr_robustcomp.theory.projection import progress
-    from flwr_robustcomp.theory.research.both_ways import ByzEF21BC
-    from flwr_robustcomp.theory.research.delayed_momentum import DeMoA
-    from flwr_robustcomp.theory.research.learnt_hessians import LearntHessians
-    from flwr_robustcomp.theory.research.node_estimates import ByzDM21
-    from flwr_robustcomp.theory.research.primal_feedback import PrimalErrorFeedback
-    from flwr_robustcomp.theory.research.server_momentum import RoSDHB
-    from flwr_robustcomp.theory.research.trimmed_cubic import TrimmedCubic
-    from flwr_robustcomp.theory.research.trimmed_newton import TrimmedNewton
-    from flwr_robustcomp.theory.research.variance_reduction import ByzDashaPage
+    from flwr_robustcomp.theory.research.momentum import DeMoA, RoSDHB
+    from flwr_robustcomp.theory.research.node_estimates import ByzDashaPage, ByzDM21
+    from flwr_robustcomp.theory.research.primal_feedback import ByzEF21BC, PrimalErrorFeedback
+    from flwr_robustcomp.theory.research.second_order import LearntHessians, TrimmedCubic, TrimmedNewton
     from flwr_robustcomp.theory.spectral_filter import filtered_contraction, stopped_bias
-    from flwr_robustcomp.theory.trimmed_feedback import TrimmedErrorFeedback
+    from flwr_robustcomp.theory.trimmed_feedback import ErrorFeedback, TrimmedErrorFeedback
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
 

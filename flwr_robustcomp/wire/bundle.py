@@ -23,12 +23,11 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire import offer
-from flwr_robustcomp.wire.arrays import array_of
 from flwr_robustcomp.wire.downlink.records import HEADER
 from flwr_robustcomp.wire.flower import containers
 from flwr_robustcomp.wire.flower.containers import content_of, records_in
-from flwr_robustcomp.wire.flower.sent_as import SentAs, can_substitute
-from flwr_robustcomp.wire.plain import fields_of
+from flwr_robustcomp.wire.flower.records import SentAs, can_substitute
+from flwr_robustcomp.wire.plain import array_of, fields_of
 
 __all__ = [
     "FEWEST",

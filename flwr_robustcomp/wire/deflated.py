@@ -11,7 +11,7 @@ import numpy as np
 from flwr.app import Array
 from zlib_ng import zlib_ng
 
-from flwr_robustcomp.compressors.coding.inflate import inflate
+from flwr_robustcomp.compressors.coding.masks import inflate
 from flwr_robustcomp.compressors.coding.values import numpy_dtype
 from flwr_robustcomp.compressors.packing.layout import INTEGERS
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES

@@ -26,8 +26,7 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.padding import Padding
-from flwr_robustcomp.compressors.packing.untouched import IdleSlices
+from flwr_robustcomp.compressors.packing.padding import IdleSlices, Padding
 from flwr_robustcomp.errors import WireError
 
 __all__ = [

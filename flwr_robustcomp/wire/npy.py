@@ -1,4 +1,4 @@
-"""Dense Flower Arrays, to and from NumPy and torch: npy format, or raw bytes for bfloat16, which NumPy lacks."""
+"""Dense Flower Arrays, to and from NumPy, torch and files of weights: npy format, or raw bytes for bfloat16."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import ast
 import math
 import re
 import struct
+import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
 from io import BytesIO
-from typing import TYPE_CHECKING, Literal, NamedTuple, Self, cast
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, Literal, NamedTuple, Self, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -31,9 +33,9 @@ from flwr_robustcomp.compressors.packing.layout import (
 from flwr_robustcomp.compressors.packing.roles import Roles
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
-from flwr_robustcomp.wire.arrays import array_of
 from flwr_robustcomp.wire.flower.containers import record_of
 from flwr_robustcomp.wire.packed import IDENTITY, stype_of
+from flwr_robustcomp.wire.plain import array_of
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -65,6 +67,8 @@ __all__ = [
     "to_arrays",
     "view_dense",
     "write",
+    "write_npz",
+    "write_safetensors",
 ]
 
 NUMPY = "numpy.ndarray"
@@ -498,3 +502,28 @@ def shared_tensors(record: ArrayRecord) -> dict[str, Tensor]:
     cache is keyed by the identity of the immutable ``data`` bytes.
     """
     return shared_model(record).tensors
+
+
+def write_npz(model: ArrayRecord, file: Path | BinaryIO) -> None:
+    """Write an archive that ``numpy.load`` opens. NumPy lacks bfloat16, which becomes float32 exactly."""
+    with zipfile.ZipFile(file, "w") as archive:
+        for name, array in model.items():
+            (stored,) = each_stored(ArrayRecord({name: _for_numpy(array)}))
+            archive.writestr(f"{name}.npy", stored)
+
+
+def _for_numpy(array: Array) -> Array:
+    if array.dtype == "bfloat16":
+        return to_array(read(array).values)
+    return array
+
+
+def write_safetensors(model: ArrayRecord, file: Path) -> None:
+    """Write a file that ``safetensors`` opens for any framework, straight from the model's bytes; `WireError` if that fails."""
+    from safetensors import SafetensorError  # noqa: PLC0415 - a run does not need it
+    from safetensors.numpy import save_file  # noqa: PLC0415
+
+    try:
+        save_file({name: read(array).view for name, array in model.items()}, file, {"format": "pt"})
+    except SafetensorError as error:
+        raise WireError(str(error)) from error

@@ -23,7 +23,7 @@ from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.construction import constructing
 from flwr_robustcomp.errors import ConfigurationError, WireError
-from flwr_robustcomp.wire.arrays import array_of
+from flwr_robustcomp.wire.plain import array_of
 
 __all__ = [
     "IDENTITY",

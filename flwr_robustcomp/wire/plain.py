@@ -1,4 +1,4 @@
-"""Flower's records as built-in values, for a state dict that names no class."""
+"""Flower's Arrays and records as built-in values, and an `Array` built from its fields without its checks."""
 
 from __future__ import annotations
 
@@ -7,7 +7,18 @@ from typing import Any
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
-__all__ = ["fields_of", "from_plain", "to_plain"]
+__all__ = ["array_of", "fields_of", "from_plain", "to_plain"]
+
+
+def array_of(dtype: str, shape: tuple[int, ...], stype: str, data: bytes, kind: type[Array] = Array) -> Array:
+    """Return an Array with these fields, which must have exactly these types."""
+    array = object.__new__(kind)
+    put = object.__setattr__  # `vars` would give each Array a dictionary, and the garbage collector twice the work
+    put(array, "dtype", dtype)
+    put(array, "shape", shape)
+    put(array, "stype", stype)
+    put(array, "data", data)
+    return array
 
 
 def fields_of(array: Array) -> tuple[str, tuple[int, ...], str, bytes]:

@@ -8,9 +8,8 @@ from weakref import WeakValueDictionary
 
 from flwr.app import Array, ArrayRecord
 
-from flwr_robustcomp.wire.arrays import array_of
 from flwr_robustcomp.wire.flower.containers import record_of
-from flwr_robustcomp.wire.plain import fields_of
+from flwr_robustcomp.wire.plain import array_of, fields_of
 
 __all__ = ["SharedArray", "shared_record"]
 

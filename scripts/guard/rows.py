@@ -279,7 +279,7 @@ def run_row(name: str) -> dict[str, Any]:
     np.random.seed(0)  # noqa: NPY002 (and draws its noise from this one)
     torch.manual_seed(0)
     with contextlib.suppress(ImportError):  # 1.0.0 leaves that noise to Flower
-        importlib.import_module("flwr_robustcomp.wire.flower.noise").secret_gaussians = np.random.standard_normal
+        importlib.import_module("flwr_robustcomp.wire.flower.privacy").secret_gaussians = np.random.standard_normal
     trace = Trace()
     try:
         ROWS[name](trace)

@@ -16,8 +16,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import Arraywise, Checkpointed, ConfigurationError, RobustCompressed, configured_strategy
 from flwr_robustcomp.checkpoints import read_snapshot, roll_back
-from flwr_robustcomp.checkpoints.aliases import Origins
-from flwr_robustcomp.checkpoints.values import Decoder, Encoder
+from flwr_robustcomp.checkpoints.values import Decoder, Encoder, Origins
 from flwr_robustcomp.simulations import InProcessGrid
 from tests.checkpoints.two_lines import client, start, weight
 from tests.support.federation import record

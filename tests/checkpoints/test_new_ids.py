@@ -19,8 +19,8 @@ from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.observers.records.site_table import site_accounts
 from flwr_robustcomp.observers.records.state import read_runs
 from flwr_robustcomp.simulations.engines import grid as grids
-from flwr_robustcomp.simulations.engines import shard
-from flwr_robustcomp.strategies.nodes.renumbering import renumbered
+from flwr_robustcomp.simulations.engines import grid as shard
+from flwr_robustcomp.strategies.nodes.directory import renumbered
 from tests.checkpoints.wards import Wards
 from tests.support.command_line import caller
 

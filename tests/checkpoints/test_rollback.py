@@ -22,7 +22,7 @@ from flwr_robustcomp.clients import LocalPrivacy
 from flwr_robustcomp.errors import QuorumError
 from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.observers.watch.answers import view_of
-from flwr_robustcomp.observers.watch.panels import panels_of
+from flwr_robustcomp.observers.watch.server import panels_of
 from flwr_robustcomp.observers.watch.watched import Watched
 from flwr_robustcomp.simulations.report.curves import against_rounds
 from flwr_robustcomp.simulations.report.study import read_study

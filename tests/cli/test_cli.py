@@ -19,7 +19,7 @@ from rich.console import Console
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE
+from flwr_robustcomp.simulations.records.resolved import CELLS_FILE
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.theory.catalogue import CATALOGUE, label
 from tests.simulations.bad_inputs import BAD, COMMON

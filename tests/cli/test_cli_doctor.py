@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.cli import doctor
+from flwr_robustcomp.cli import listing as doctor
 from flwr_robustcomp.wire.flower import versions
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from flwr_robustcomp.cli import origin
-from flwr_robustcomp.cli.examples import or_example
+from flwr_robustcomp.cli import installation as origin
+from flwr_robustcomp.cli.installation import or_example
 
 ROOT = Path(__file__).parents[2]
 

@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 from flwr_robustcomp._internal.shell import shell_command
-from flwr_robustcomp.cli.flower_run import flower_run
+from flwr_robustcomp.cli.installation import flower_run
 
 SCRIPT = """import os, sys
 print(os.environ["FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION"], os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"], sys.argv[2])

@@ -22,7 +22,7 @@ from flwr_robustcomp.compressors import QSGD, Compressor, Drive, Identity, L1Sig
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies import NormThreshold
-from flwr_robustcomp.wire.protocol.old_api_records import FIT_METRICS, FIT_MODEL, FIT_REPLY
+from flwr_robustcomp.wire.old_api_records import FIT_METRICS, FIT_MODEL, FIT_REPLY
 from tests.support.apps import Model, app, node, replied, request
 from tests.support.old_apps import MODEL, NDArrays, client_app
 from tests.support.old_requests import NAMED, STEP, Trains, arrays_of, data, fit, new_request, numpy_arrays, old_request, steps

@@ -9,9 +9,8 @@ import pytest
 import torch
 
 from flwr_robustcomp import QSGD, Arraywise, Drive, Identity, L1Sign, NonZeros, TernGrad, kernels
-from flwr_robustcomp.compressors import COMPRESSORS, by_array
+from flwr_robustcomp.compressors import COMPRESSORS, by_array, columns
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, array_norms
-from flwr_robustcomp.compressors.ops import columns
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.packing import keeping_zeros
 from tests.compressors.samples import ALL, rng

@@ -12,9 +12,9 @@ import torch
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Drive, L1Sign
-from flwr_robustcomp.compressors.ops.hadamard import block_sizes, rotate
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError, WireError
+from flwr_robustcomp.ops.hadamard import block_sizes, rotate
+from flwr_robustcomp.ops.norms import vector_norm
 from tests.compressors.samples import gaussian
 
 

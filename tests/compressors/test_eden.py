@@ -17,8 +17,8 @@ from flwr_robustcomp.compressors import Drive, Eden, Payload
 from flwr_robustcomp.compressors.coding.bits import look_up, pack_codes, pack_uints
 from flwr_robustcomp.compressors.coding.values import values_to_bytes
 from flwr_robustcomp.compressors.eden import POSITIVE_LEVELS, UNIT, Cells, cells_of
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, hadamard, unrotate
 from flwr_robustcomp.errors import ConfigurationError, WireError
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK, hadamard, unrotate
 from tests.compressors.samples import DTYPE_LIST, gaussian, rng
 from tests.support.rounding import ROUNDING
 

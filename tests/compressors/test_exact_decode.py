@@ -13,7 +13,7 @@ from flwr_robustcomp.compressors import Compressor, Drive, Eden, LowRank, NonZer
 from flwr_robustcomp.compressors._rotated import ScaledBlocks
 from flwr_robustcomp.compressors.coding.values import values_to_bytes
 from flwr_robustcomp.compressors.eden import UNIT
-from flwr_robustcomp.compressors.ops.hadamard import block_sizes
+from flwr_robustcomp.ops.hadamard import block_sizes
 from flwr_robustcomp.randomness import random_signs
 from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng
 from tests.machines.doubles import with_other_rotation

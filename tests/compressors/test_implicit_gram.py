@@ -7,10 +7,10 @@ import torch
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.implicit_gram import ImplicitGram, rough_dots
-from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
-from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.ops.signs import rounded_dots, sign_dots
 from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.ops.bitmaps import Bitmaps
+from flwr_robustcomp.ops.norms import vector_norm
+from flwr_robustcomp.ops.signs import rounded_dots, sign_dots
 from tests.support.effort import effort
 
 

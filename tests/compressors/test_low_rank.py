@@ -18,11 +18,11 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.compressors import QSGD, ByShape, LowRank
 from flwr_robustcomp.compressors.low_rank import Method, atomic_probabilities, subspace_iteration
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.payload import working_dtype
 from flwr_robustcomp.errors import ConfigurationError, WireError
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.strategies import NormThreshold
 from tests.compressors.samples import DTYPE_LIST, gaussian, rng
 from tests.support.effort import effort

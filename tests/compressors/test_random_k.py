@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp.compressors.random_k import drawn_positions
+from flwr_robustcomp.compressors.sparsifiers import drawn_positions
 
 MASK = 2**64 - 1
 

@@ -11,8 +11,8 @@ import torch
 from hypothesis import given
 
 from flwr_robustcomp.compressors import L1Sign, SphericalNet
+from flwr_robustcomp.compressors.codebooks import net_directions
 from flwr_robustcomp.compressors.coding.bits import pack_uints
-from flwr_robustcomp.compressors.spherical_net import net_directions
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import gaussian, vectors
 

@@ -13,7 +13,7 @@ from hypothesis import given
 from torch import Tensor
 
 from flwr_robustcomp.compressors import SparseTernary, TernGrad
-from flwr_robustcomp.compressors.ops.buckets import coin_flips
+from flwr_robustcomp.compressors.coding.buckets import coin_flips
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import gaussian, rng, vectors
 from tests.support.effort import effort

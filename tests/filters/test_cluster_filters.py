@@ -13,8 +13,7 @@ from hypothesis import strategies as st
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Flame, NearestNeighborMixing, Norm, NormClipping, SignGuard, Vectors, chain
 from flwr_robustcomp.filters.base import norm_bound_of
-from flwr_robustcomp.filters.flame import majority_cluster
-from flwr_robustcomp.filters.sign_guard import bandwidth_of, mean_shift
+from flwr_robustcomp.filters.clusters import bandwidth_of, majority_cluster, mean_shift
 from tests.filters.samples import of, vectors
 from tests.support.effort import effort
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Length, Vectors
-from flwr_robustcomp.filters.length import overlong
+from flwr_robustcomp.filters.clipping import overlong
 
 
 def never() -> np.ndarray:

@@ -8,7 +8,7 @@ from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors.coding.zeros import write_zeros
+from flwr_robustcomp.compressors.coding.masks import write_zeros
 from tests.integration.honest_apps.idle import Reading
 from tests.support.any_app import App, reply
 from tests.support.federation import SHAPE, noise, values

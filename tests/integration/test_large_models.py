@@ -21,7 +21,7 @@ from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.compressors import by_array
 from flwr_robustcomp.kernels import library
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.core import draft
+from flwr_robustcomp.strategies import post_processing as draft
 from flwr_robustcomp.wire.downlink.records import HELD, RESEND, array_bytes
 from flwr_robustcomp.wire.flower import private_copy
 from flwr_robustcomp.wire.npy import stored_bytes, view_dense

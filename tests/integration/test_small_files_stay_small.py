@@ -20,9 +20,9 @@ from flwr_robustcomp._internal.user_files import MAX_NESTING, parse_toml, read_b
 from flwr_robustcomp.roster import load_roster
 from flwr_robustcomp.simulations.problems.folder import read_folder
 from flwr_robustcomp.simulations.problems.hub import load_hub
+from flwr_robustcomp.simulations.problems.limits import check_files
+from flwr_robustcomp.simulations.problems.models import load_saved
 from flwr_robustcomp.simulations.problems.sites import load_sites
-from flwr_robustcomp.simulations.problems.unpacking import check_files
-from flwr_robustcomp.simulations.problems.weights import load_saved
 
 PARTS = ["a", " a ", "\ta", '"a b"', "'a b'", r'"a\"b"', '""', '"a.b"', "'\"'"]
 

@@ -8,7 +8,7 @@ import pytest
 from flwr_robustcomp._internal import tables
 from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.simulations.problems.arrays import images_from_arrays
+from flwr_robustcomp.simulations.problems.images import images_from_arrays
 
 
 def table_of(tmp_path, text, encoding="utf-8", **options):

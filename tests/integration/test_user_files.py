@@ -6,10 +6,10 @@ import sys
 import matplotlib
 import pytest
 
-from flwr_robustcomp.cli.assignments import toml_value
+from flwr_robustcomp.cli.console import toml_value
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.roster import load_roster
-from flwr_robustcomp.simulations.paper.plots import draw
+from flwr_robustcomp.simulations.paper.figures import draw
 from flwr_robustcomp.simulations.scenario import Scenario, load_toml
 
 SMALL = 'nodes = 4\nrounds = 1\nproblem = { name = "least-squares", samples = 8, dimension = 4 }\n'

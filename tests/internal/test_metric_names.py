@@ -5,8 +5,8 @@ from sklearn import metrics
 
 from flwr_robustcomp import ConfigurationError, Policy
 from flwr_robustcomp._internal.metric_names import main_metrics, sign_of, with_sign
-from flwr_robustcomp.simulations.apps.metric import choose_metric, mean_metrics
-from flwr_robustcomp.simulations.scenario.attacker_data import loss_of
+from flwr_robustcomp.simulations.apps.nodes import choose_metric, mean_metrics
+from flwr_robustcomp.simulations.scenario.setup import loss_of
 
 KERAS_HIGHER = """
     accuracy acc binary_accuracy categorical_accuracy sparse_categorical_accuracy top_k_categorical_accuracy

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.ops import hadamard as rotation
+from flwr_robustcomp.ops import hadamard as rotation
 from tests.machines.ulps import ULPS
 
 Array = npt.NDArray[Any]

@@ -8,11 +8,10 @@ import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp.compressors import Compressor
+from flwr_robustcomp.compressors import Compressor, columns
+from flwr_robustcomp.compressors import _sparse as sparse_products
 from flwr_robustcomp.compressors.coding.bits import pack_bits
-from flwr_robustcomp.compressors.ops import columns
-from flwr_robustcomp.compressors.ops import sparse as sparse_products
-from flwr_robustcomp.compressors.ops.signs import accumulate_signs
+from flwr_robustcomp.ops.signs import accumulate_signs
 from tests.compressors.samples import ALL, SOME, gaussian, rng
 from tests.machines.doubles import with_other_products
 

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Compressor, Drive, Payload, RotatedQuantizer
-from flwr_robustcomp.compressors.ops import hadamard as rotation
-from flwr_robustcomp.compressors.ops.hadamard import hadamard
+from flwr_robustcomp.ops import hadamard as rotation
+from flwr_robustcomp.ops.hadamard import hadamard
 from tests.compressors.golden_bytes import GOLDEN, X
 from tests.compressors.samples import gaussian, rng
 from tests.machines.doubles import with_other_rotation

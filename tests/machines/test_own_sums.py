@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.values import is_finite
-from flwr_robustcomp.compressors.ops.columns import RUN, energies_of_runs
-from flwr_robustcomp.compressors.ops.norms import (
+from flwr_robustcomp.compressors.columns import RUN, energies_of_runs
+from flwr_robustcomp.ops.norms import (
     array_norm,
     magnitudes,
     squares,

@@ -9,7 +9,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.observers.records.curves import read_curves
-from flwr_robustcomp.observers.records.traffic import volume
+from flwr_robustcomp.observers.records.round_record import volume
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.report import report
 

@@ -19,7 +19,7 @@ from flwr.serverapp.strategy import (
 from flwr_robustcomp import Aggregator, Checkpointed, TrustedRoot, configured_mod, configured_strategy, from_arrays
 from flwr_robustcomp.clients import PAGE, ClientMomentum, LocalPrivacy, logit_adjusted_loss
 from flwr_robustcomp.clients.attacks import ATTACK_MODS
-from flwr_robustcomp.clients.second_order.newton import newton_direction
+from flwr_robustcomp.clients.research.second_order import newton_direction
 from flwr_robustcomp.observers import Observer
 from flwr_robustcomp.observers.records.curves import read_curves
 from flwr_robustcomp.randomness import isolated_globals

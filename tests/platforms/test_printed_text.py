@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from flwr_robustcomp._internal.shell import shell_command
-from flwr_robustcomp.checkpoints.recovery import command_line
+from flwr_robustcomp.checkpoints.kept import command_line
 
 
 def test_the_shell_hands_each_word_to_the_program(tmp_path):

@@ -248,7 +248,7 @@ def write_lone_files():
     """Write the ``record=`` file, and a privacy ledger of two replies, into the working directory."""
     record_alone(Path("record.jsonl").absolute())
     with contextlib.suppress(ImportError):
-        from flwr_robustcomp.clients.state.privacy_ledger import spend
+        from flwr_robustcomp.clients.mods.local_privacy import spend
 
         spend(Path("privacy-spent.txt"), 0.25, 4, earlier=1)
 

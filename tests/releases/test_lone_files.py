@@ -3,7 +3,7 @@
 import pytest
 
 from flwr_robustcomp import ConfigurationError
-from flwr_robustcomp.clients.state.privacy_ledger import spend
+from flwr_robustcomp.clients.mods.local_privacy import spend
 from flwr_robustcomp.observers.records.record import read_records
 from tests.releases import stored
 from tests.releases.conftest import V2_TRIAL, sample_since

@@ -62,7 +62,7 @@ def test_an_app_is_told_which_settings_differ_from_its_checkpoint(release, tmp_p
 @pytest.mark.parametrize("lost_rounds", [0, 2, 5], ids=["finished", "stopped", "not begun"])
 def test_a_comparison_runs_again_and_its_results_are_kept(release, tmp_path, lost_rounds, monkeypatch):
     # As a later release would, so that the newest one is an earlier one too.
-    monkeypatch.setattr("flwr_robustcomp.simulations.records.packages._source_digest", lambda root: "later")
+    monkeypatch.setattr("flwr_robustcomp.simulations.records.inputs._source_digest", lambda root: "later")
     for module in ("packages", "run_index"):
         monkeypatch.setattr(f"flwr_robustcomp.simulations.records.{module}.__version__", "99.0.0")
     out = tmp_path / "comparison"

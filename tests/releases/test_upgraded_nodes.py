@@ -11,8 +11,8 @@ from flwr_robustcomp.clients import incoming
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD, Header, Held
 from flwr_robustcomp.wire.downlink.replica import Replica
+from flwr_robustcomp.wire.ef21 import ESTIMATE
 from flwr_robustcomp.wire.npy import stored_bytes
-from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 from tests.releases import peer, stored
 from tests.releases.conftest import BESIDE, PEERS, V2, V8, V9, sample_since
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from flwr.app import Context, Message
 
-from flwr_robustcomp.clients.state.training import RUN
+from flwr_robustcomp.clients.state.vectors import RUN
 from flwr_robustcomp.simulations import InProcessGrid, Scenario
 from flwr_robustcomp.simulations.app import client_app
 from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batch

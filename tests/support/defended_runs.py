@@ -11,7 +11,7 @@ from flwr_robustcomp import (
     from_arrays,
     to_arrays,
 )
-from flwr_robustcomp.defence.notes import RelaxedLimits
+from flwr_robustcomp.defence.survivors import RelaxedLimits
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Stage, default_defence
 from tests.support.federation import noise

@@ -34,10 +34,10 @@ from flwr.clientapp import ClientApp
 
 from flwr_robustcomp import compressors as q
 from flwr_robustcomp import from_arrays, to_arrays, wire
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import compress_spans
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.report import STRANGERS
 from flwr_robustcomp.wire.flower import assume_identity

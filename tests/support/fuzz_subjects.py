@@ -14,9 +14,9 @@ from flwr.serverapp.strategy import Bulyan, FedAdam, FedAvg, FedMedian, FedTrimm
 from flwr_robustcomp import compressors as q
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.compressors.packing import Granularity
-from flwr_robustcomp.filters.length import FACTOR
+from flwr_robustcomp.defence.server_step import Adam
+from flwr_robustcomp.filters.clipping import FACTOR
 from flwr_robustcomp.strategies import ByzFL, Decompressed, NormThreshold, Policy, RobustCompressed, SignMajorityVote
-from flwr_robustcomp.strategies.server_step import Adam
 from tests.support.parts.strategies import Sample, installed
 
 NODES = 20

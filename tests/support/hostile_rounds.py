@@ -19,8 +19,8 @@ from flwr_robustcomp import configured_mod, configured_strategy, wire
 from flwr_robustcomp.compressors.packing.packing import decompress_spans
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.old_api.replies import model_of
+from flwr_robustcomp.wire import old_api_records
 from flwr_robustcomp.wire.flower import OldApiStrategy
-from flwr_robustcomp.wire.protocol import old_api_records
 from tests.support.federation import record, values
 from tests.support.hostile_channels import CHANNELS, Knowledge
 from tests.support.hostile_paths import ATTACKERS, CLIP, NODES, PATHS

@@ -12,7 +12,7 @@ from flwr.client import NumPyClient
 
 from flwr_robustcomp import to_arrays
 from flwr_robustcomp.wire.flower import addressed, envelope
-from flwr_robustcomp.wire.protocol.old_api_records import FIT_CONFIG, FIT_MODEL, FIT_REPLY
+from flwr_robustcomp.wire.old_api_records import FIT_CONFIG, FIT_MODEL, FIT_REPLY
 from tests.support.apps import node
 from tests.support.old_apps import MODEL, NDArrays, client_app, in_old_api
 

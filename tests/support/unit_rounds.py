@@ -5,7 +5,7 @@ import torch
 
 from flwr_robustcomp import Identity, RobustCompressed
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.filters.weights import MOST_SHARE
+from flwr_robustcomp.filters.vectors import MOST_SHARE
 
 MODEL = {"w": torch.zeros(60), "frozen": torch.zeros(4)}
 D = Layout.of(MODEL).dim

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters.norm import shortest
+from flwr_robustcomp.filters.clipping import shortest
 from flwr_robustcomp.theory import Form, Theorem, needed_delta
 from flwr_robustcomp.theory.conditions import allowed_trims, contraction, is_covered, largest_alpha, largest_byzantine
 

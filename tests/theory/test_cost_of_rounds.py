@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign, RotatedQuantizer, TopK
+from flwr_robustcomp.theory.advice import downlink, traffic, uplink
 from flwr_robustcomp.theory.catalogue import label
-from flwr_robustcomp.theory.cost import downlink, traffic, uplink
 
 
 @pytest.mark.parametrize("compressor", [Drive(), L1Sign(), RotatedQuantizer(levels=16), TopK(k=7, coding="fixed")], ids=label)

@@ -14,8 +14,8 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import COMPRESSORS, QSGD, Compressor, CrossPolytope, Identity, L1Sign, RandomK, Sign, TopK
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.theory import Theorem
+from flwr_robustcomp.theory.advice import uplink
 from flwr_robustcomp.theory.catalogue import CATALOGUE, subset_bits
-from flwr_robustcomp.theory.cost import uplink
 from flwr_robustcomp.theory.coverage import cover, shortfall
 from tests.compressors.samples import gaussian, rng
 

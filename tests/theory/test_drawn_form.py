@@ -10,7 +10,7 @@ import torch
 
 from flwr_robustcomp.compressors import QSGD, Compressor, CrossPolytope, RandomK
 from flwr_robustcomp.defence.update import sort_norm
-from flwr_robustcomp.filters.norm import shortest
+from flwr_robustcomp.filters.clipping import shortest
 from flwr_robustcomp.theory import Theorem
 from flwr_robustcomp.theory.conditions import contraction
 from tests.support.effort import in_turn

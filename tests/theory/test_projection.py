@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters.norm import shortest
+from flwr_robustcomp.filters.clipping import shortest
 from flwr_robustcomp.theory import Theorem, needed_delta, progress
 from flwr_robustcomp.theory.conditions import contraction
 from flwr_robustcomp.theory.projection import ProjectedDescent

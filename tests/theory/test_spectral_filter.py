@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import Drive, RotatedQuantizer
-from flwr_robustcomp.compressors.ops.hadamard import rotate
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Spectral, Vectors, chain
+from flwr_robustcomp.ops.hadamard import rotate
 from flwr_robustcomp.theory import filtered_contraction, stopped_bias
 from flwr_robustcomp.theory.spectral_filter import filtered_floor, honest_loss, payload_scatter, rounding_scatter
 

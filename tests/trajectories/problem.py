@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.simulations.problems.tables import load_table
+from flwr_robustcomp.simulations.problems.logistic_regression import load_table
 
 NODES, EACH = 7, 80
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from flwr_robustcomp import Drive, Eden
-from flwr_robustcomp.compressors.ops.hadamard import unrotate
+from flwr_robustcomp.ops.hadamard import unrotate
 
 D = 1024
 EVEN = torch.arange(0.5, D, dtype=torch.float64) / D

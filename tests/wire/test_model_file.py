@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 
 from flwr_robustcomp import WireError, to_arrays
-from flwr_robustcomp.wire.model_file import write_npz, write_safetensors
+from flwr_robustcomp.wire.npy import write_npz, write_safetensors
 
 MODEL = {
     "half": torch.arange(6.0).reshape(2, 3).bfloat16() / 3,

@@ -12,7 +12,7 @@ from flwr.app import Array, ArrayRecord, RecordDict
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.simulations import Scenario
-from flwr_robustcomp.simulations.engines.parcel import seal, unseal
+from flwr_robustcomp.simulations.engines.ray_grid import seal, unseal
 from flwr_robustcomp.wire import shared
 from flwr_robustcomp.wire.flower import private_copy
 from flwr_robustcomp.wire.shared import SharedArray, shared_record

@@ -49,7 +49,7 @@ for cell in Suite.from_toml(sys.argv[1], {"rounds": int(sys.argv[2])}).cells():
 _APP_ALONE = """
 import sys
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.apps.survey import resolve
+from flwr_robustcomp.simulations.apps.run import resolve
 app = {"path": sys.argv[1], "run_config": {"num-server-rounds": int(sys.argv[2])}}
 run_scenario(Scenario.parse(resolve({"app": app, "nodes": 5, "strategy": "app"})))
 """

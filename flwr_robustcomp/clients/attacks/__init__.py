@@ -7,13 +7,11 @@ from typing import TYPE_CHECKING
 from flwr_robustcomp._internal.lazy import Registry, lazy_exports
 
 if TYPE_CHECKING:
+    from flwr_robustcomp.clients.attacks.backdoors import DistributedBackdoor, EdgeCaseBackdoor, ModelReplacement, Neurotoxin
     from flwr_robustcomp.clients.attacks.base import ALWAYS, Attack, Kind, Schedule
-    from flwr_robustcomp.clients.attacks.decoy_backdoor import DecoyBackdoor
-    from flwr_robustcomp.clients.attacks.distributed_backdoor import DistributedBackdoor
-    from flwr_robustcomp.clients.attacks.edge_case import EdgeCaseBackdoor
-    from flwr_robustcomp.clients.attacks.faint_backdoor import FaintBackdoor
+    from flwr_robustcomp.clients.attacks.faint_backdoor import DecoyBackdoor, FaintBackdoor, ShapedBackdoor
     from flwr_robustcomp.clients.attacks.faults import InputScale, LearningRate, StaleModel
-    from flwr_robustcomp.clients.attacks.gradients import FewWeights, GradientAscent, Overshoot
+    from flwr_robustcomp.clients.attacks.gradients import FewWeights, GradientAscent, Overshoot, PoisonedFL
     from flwr_robustcomp.clients.attacks.labels import (
         BackdoorTrigger,
         FlippedLabels,
@@ -22,10 +20,6 @@ if TYPE_CHECKING:
         RandomLabels,
         ShiftedLabels,
     )
-    from flwr_robustcomp.clients.attacks.model_replacement import ModelReplacement
-    from flwr_robustcomp.clients.attacks.neurotoxin import Neurotoxin
-    from flwr_robustcomp.clients.attacks.poisoned_fl import PoisonedFL
-    from flwr_robustcomp.clients.attacks.shaped_backdoor import ShapedBackdoor
     from flwr_robustcomp.clients.attacks.updates import GaussianNoise, Scaling, SignFlip, UpdateAttack, Zero
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
@@ -67,20 +61,20 @@ ATTACK_MODS: Registry[type[UpdateAttack] | type[LabelAttack]] = Registry.of(
     {
         "backdoor": "clients.attacks.labels:BackdoorTrigger",
         "faint-backdoor": "clients.attacks.faint_backdoor:FaintBackdoor",
-        "shaped-backdoor": "clients.attacks.shaped_backdoor:ShapedBackdoor",
-        "decoy-backdoor": "clients.attacks.decoy_backdoor:DecoyBackdoor",
-        "distributed-backdoor": "clients.attacks.distributed_backdoor:DistributedBackdoor",
-        "edge-case-backdoor": "clients.attacks.edge_case:EdgeCaseBackdoor",
+        "shaped-backdoor": "clients.attacks.faint_backdoor:ShapedBackdoor",
+        "decoy-backdoor": "clients.attacks.faint_backdoor:DecoyBackdoor",
+        "distributed-backdoor": "clients.attacks.backdoors:DistributedBackdoor",
+        "edge-case-backdoor": "clients.attacks.backdoors:EdgeCaseBackdoor",
         "few-weights": "clients.attacks.gradients:FewWeights",
         "flipped-labels": "clients.attacks.labels:FlippedLabels",
         "gaussian-noise": "clients.attacks.updates:GaussianNoise",
         "gradient-ascent": "clients.attacks.gradients:GradientAscent",
         "input-scale": "clients.attacks.faults:InputScale",
         "learning-rate": "clients.attacks.faults:LearningRate",
-        "model-replacement": "clients.attacks.model_replacement:ModelReplacement",
-        "neurotoxin": "clients.attacks.neurotoxin:Neurotoxin",
+        "model-replacement": "clients.attacks.backdoors:ModelReplacement",
+        "neurotoxin": "clients.attacks.backdoors:Neurotoxin",
         "overshoot": "clients.attacks.gradients:Overshoot",
-        "poisoned-fl": "clients.attacks.poisoned_fl:PoisonedFL",
+        "poisoned-fl": "clients.attacks.gradients:PoisonedFL",
         "random-labels": "clients.attacks.labels:RandomLabels",
         "scaling": "clients.attacks.updates:Scaling",
         "shifted-labels": "clients.attacks.labels:ShiftedLabels",

@@ -17,9 +17,9 @@ from flwr_robustcomp.clients.attacks.base import Attack, Kind
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.node import partition_of, round_of, seed_of
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, packed_payloads, packed_update, with_update
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED, Layout
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.randomness import generator
 
 __all__ = ["GaussianNoise", "Scaling", "SignFlip", "UpdateAttack", "Zero"]

@@ -25,17 +25,17 @@ from flwr_robustcomp.clients.update import (
 )
 from flwr_robustcomp.clients.uplink import MemoryLoader, Sender, Uplink, compress_updates
 from flwr_robustcomp.compressors import Arraywise, Choice, Compressor
-from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS
 from flwr_robustcomp.compressors.packing import RARELY_SAMPLED, Granularity, Packing
 from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.ops.norms import NORM_ORDERS
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire import offer
 from flwr_robustcomp.wire.flower import with_content
 from flwr_robustcomp.wire.flower.containers import config_of, content_of, records_in
 from flwr_robustcomp.wire.flower.size_mod import count_packed_arrays
 from flwr_robustcomp.wire.npy import record_of
-from flwr_robustcomp.wire.protocol.old_api_records import SECAGG_CONFIG, SECAGG_REFUSED
+from flwr_robustcomp.wire.old_api_records import SECAGG_CONFIG, SECAGG_REFUSED
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -12,13 +12,12 @@ import numpy as np
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.node import CLIPPING_NORM, array_records
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.packing import Span, compress_spans
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.callers import callers, inner_mods
-from flwr_robustcomp.wire.flower.clipping import check_arrays
-from flwr_robustcomp.wire.flower.noise import make_noise_secret
+from flwr_robustcomp.wire.flower.privacy import check_arrays, make_noise_secret
 
 if TYPE_CHECKING:
     from flwr.app import RecordDict

@@ -8,11 +8,11 @@ from flwr.app import ArrayRecord, Context, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
-from flwr_robustcomp.clients.state.node_vector import NodeVector
+from flwr_robustcomp.clients.state.vectors import NodeVector
 from flwr_robustcomp.clients.update import Reply, dense_update, with_update
 from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.wire.protocol import client_momentum
+from flwr_robustcomp.wire import client_momentum
 
 __all__ = ["MOMENTUM", "ClientMomentum", "momentum_step"]
 

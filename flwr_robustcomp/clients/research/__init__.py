@@ -26,6 +26,6 @@ def memory_asked_by(request: Message, packing: Packing) -> MemoryLoader | None:
     """Return the loader of the `Memory` that a request asks a node to keep in place of a residual, if any."""
     if RESEARCH_RECORD not in request.content:
         return None
-    from flwr_robustcomp.clients.state.estimate import KeptEstimate  # noqa: PLC0415 - the default never needs it
+    from flwr_robustcomp.clients.research.ef21 import KeptEstimate  # noqa: PLC0415 - the default never needs it
 
     return functools.partial(KeptEstimate.agreed, request, packing)

@@ -1,4 +1,7 @@
-"""The state folder: large client state lives in memory-mapped files, and `Context.state` names them.
+"""The state folder: large client state lives in memory-mapped files, which `Context.state` names and which expire.
+
+A node is not told that a run has ended, and no process lasts between two messages to hold a lock. So a run counts as ended by
+how long its files have been unused, and by how many other runs have used the node since.
 
 The outermost mod loads and saves the files, so no other mod knows about them. File names derive from the run, node, record and
 version, so a state cannot point outside the folder. A file's previous version is kept, because Flower saves `Context.state`
@@ -9,41 +12,138 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import hashlib
 import mmap
 import os
+import platform
 import re
 import sys
+import time
 import zlib
-from collections.abc import Callable, Collection, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Literal, Self, TypeVar, cast
 
-from flwr.app import Array, ArrayRecord, Context, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, RecordDict
+from flwr.clientapp.typing import ClientAppCallable
 from pydantic import Field
 
-from flwr_robustcomp._internal.files import open_regular, replacing
+from flwr_robustcomp._internal.files import make_private, open_regular, replacing
+from flwr_robustcomp._internal.heap import trim_heap
 from flwr_robustcomp.clients.node_config import STATE_FOLDER, node_paths
-from flwr_robustcomp.clients.state.default_folder import SMALLEST, clean_up, count_loss, default_folder, protect
-from flwr_robustcomp.clients.state.expiry import expired
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.wire.downlink.records import array_bytes, shares_data
-from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.flower import LOG, with_content
+from flwr_robustcomp.wire.flower.containers import records_in
+from flwr_robustcomp.wire.flower.supernode import flower_home, supernode_address
 from flwr_robustcomp.wire.typed_record import TypedRecord
 
 __all__ = [
+    "ABANDONED",
     "OPEN_FOLDER",
     "SETTING",
+    "SMALLEST",
     "Filed",
+    "call_with_own_copy",
+    "clean_up",
+    "count_loss",
+    "default_folder",
+    "expired",
     "filed_now",
     "hollow",
     "in_memory",
     "is_mapped",
+    "protect",
     "release_pages",
     "state_folder",
     "with_vectors",
 ]
+
+ABANDONED = 7 * 24 * 3600
+"""The seconds after which unused state files are always deleted."""
+
+_IDLE = 3600
+"""The seconds for which unused state files always stay. That is Flower's timeout for a round."""
+
+_SPARED = 2
+"""The number of most recently used other runs whose files stay until they are abandoned."""
+
+
+def expired(paths: Iterable[Path]) -> list[Path]:
+    """Return the files of ended runs, given those of a node's other runs. Their names begin with ``robustcomp-NODE-RUN-``."""
+    files: dict[str, list[Path]] = defaultdict(list)
+    last_use: dict[str, float] = {}
+    for path in paths:
+        run = path.name.split("-")[2]
+        with contextlib.suppress(OSError):  # that run has deleted it meanwhile
+            last_use[run] = max(last_use.get(run, 0.0), path.stat().st_mtime)
+            files[run].append(path)
+    ended = []
+    for rank, run in enumerate(sorted(last_use, key=last_use.__getitem__, reverse=True)):
+        lifetime = ABANDONED if rank < _SPARED else _IDLE
+        if time.time() - last_use[run] > lifetime:
+            ended += files[run]
+    return ended
+
+
+SMALLEST = 1 << 20
+"""State records of at least this many bytes are stored as files in the default folder; Flower copies smaller ones quickly."""
+
+_LOSSES = "robustcomp.folder-losses"
+"""Name of the ConfigRecord that counts consecutive messages for which the node's state files were missing."""
+
+_MOST_LOSSES = 2
+
+
+def default_folder(state: RecordDict) -> Path | None:
+    """Return this SuperNode's default state folder; None in a simulation, or if its files have repeatedly disappeared.
+
+    The name derives from the SuperNode's address, which is unique among running SuperNodes and usually survives a restart.
+    """
+    if (address := supernode_address()) is None or _losses(state) >= _MOST_LOSSES:
+        return None
+    try:
+        home = flower_home().absolute()
+    except RuntimeError:  # a user without a home
+        return None
+    return home / "robustcomp-state" / hashlib.sha256(f"{platform.node()} {address}".encode()).hexdigest()[:16]
+
+
+def protect(folder: Path) -> None:
+    """Make a default folder, and the one that holds it, private if they exist."""
+    make_private(folder.parent)
+    make_private(folder)
+
+
+def count_loss(state: RecordDict, *, lost: bool) -> None:
+    """Count, in the node's state, the consecutive messages at which its state files were missing; reset unless ``lost``.
+
+    Files go missing when, for example, each message is handled in a new container.
+    """
+    if not lost:
+        state.pop(_LOSSES, None)
+        return
+    state[_LOSSES] = ConfigRecord({"count": _losses(state) + 1})
+    if _losses(state) == _MOST_LOSSES:
+        LOG.warning("Files do not last on this node, so Flower keeps its vectors from now on. Set robustcomp.state_folder")
+
+
+def _losses(state: RecordDict) -> int:
+    count = state.config_records.get(_LOSSES, ConfigRecord()).get("count")
+    return count if isinstance(count, int) else 0
+
+
+def clean_up(folder: Path, node_id: int) -> None:
+    """Delete state files left by this SuperNode's earlier node ids and addresses, or abandoned by other SuperNodes."""
+    for path in folder.parent.glob("*/*robustcomp-*"):  # half written ones, too
+        with contextlib.suppress(OSError):
+            former = (path.parent == folder) != path.name.startswith(f"robustcomp-{node_id}-")
+            if former or time.time() - path.stat().st_mtime > ABANDONED:
+                path.unlink()
+
 
 _ALIGNED = 64
 """The alignment of each array in a state file, in bytes; NumPy would copy unaligned data."""
@@ -366,3 +466,17 @@ class _Files:
             if path.name not in named:
                 with contextlib.suppress(OSError):  # such as one that is open in another program, on Windows
                     path.unlink()
+
+
+def call_with_own_copy(call_next: ClientAppCallable, message: Message, context: Context) -> Message:
+    """Call the app with the message's mapped records as ordinary bytes, which it can free by removing the arrays."""
+    mapped = {key: record for key, record in records_in(message.content, ArrayRecord).items() if is_mapped(record)}
+    if not mapped:
+        return call_next(message, context)
+    request = with_content(
+        message, RecordDict({**message.content, **{key: in_memory(record) for key, record in mapped.items()}})
+    )
+    reply = call_next(request, context)
+    del request
+    trim_heap(array_bytes(message.content))  # the update is now measured against the file's pages
+    return reply

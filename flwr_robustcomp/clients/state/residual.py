@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, ClassVar
 from flwr.app import RecordDict
 
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.clients.state.node_vector import NodeVector
+from flwr_robustcomp.clients.state.vectors import NodeVector
 from flwr_robustcomp.clients.uplink import Compressed, Memory, Records
 from flwr_robustcomp.compressors import Arraywise, Compressor, Identity
 from flwr_robustcomp.compressors.coding.masks import Floats
-from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.packing.layout import Layout, Slot
 from flwr_robustcomp.compressors.packing.packing import Part
+from flwr_robustcomp.ops.norms import array_norm
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -12,8 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from flwr_robustcomp._internal.lazy import torch, torch_is_loaded
-from flwr_robustcomp.clients.supernode.app_imports import AppSource
-from flwr_robustcomp.clients.supernode.environment import NVML_CHECK, watch_environment
+from flwr_robustcomp.clients.supernode.app_imports import NVML_CHECK, AppSource, watch_environment
 from flwr_robustcomp.clients.supernode.fork_server import serve
 from flwr_robustcomp.clients.supernode.launcher import hold_lock
 from flwr_robustcomp.errors import printable

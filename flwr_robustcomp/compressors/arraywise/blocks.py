@@ -12,8 +12,8 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes
-from flwr_robustcomp.compressors.ops.runs import Runs, any_in_runs
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK, block_sizes
+from flwr_robustcomp.ops.runs import Runs, any_in_runs
 
 __all__ = ["SMALL_ARRAY", "WORD", "Blocks", "Piece", "blocks_of"]
 

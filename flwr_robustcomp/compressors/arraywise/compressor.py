@@ -38,10 +38,10 @@ from flwr_robustcomp.compressors.base import Compressor, Scalars, ShapeAware
 from flwr_robustcomp.compressors.coding.bits import packed_size
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy, in_dtype
-from flwr_robustcomp.compressors.ops.norms import array_norm
-from flwr_robustcomp.compressors.ops.planes import STEPS, worst_error
 from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_name
 from flwr_robustcomp.errors import WireError, require
+from flwr_robustcomp.ops.norms import array_norm
+from flwr_robustcomp.ops.planes import STEPS, worst_error
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -30,9 +30,9 @@ import numpy.typing as npt
 
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY, blocks_of
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers
-from flwr_robustcomp.compressors.ops.folding import StripSigns, Way, add_strips
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
-from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.ops.folding import StripSigns, Way, add_strips
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK
+from flwr_robustcomp.ops.norms import array_norm
 
 __all__ = [
     "FEWEST_FOLDS",

@@ -23,11 +23,11 @@ from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece, bl
 from flwr_robustcomp.compressors.arraywise.folding import MOST_FOLDS, Folding, Subspace
 from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask, read_mask, write_mask
-from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, rotate
-from flwr_robustcomp.compressors.ops.norms import array_norm, total, wide_squares
-from flwr_robustcomp.compressors.ops.planes import STEPS, encode, level_norms
 from flwr_robustcomp.errors import WireError, require
+from flwr_robustcomp.ops.bitmaps import Bitmaps
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK, rotate
+from flwr_robustcomp.ops.norms import array_norm, total, wide_squares
+from flwr_robustcomp.ops.planes import STEPS, encode, level_norms
 
 __all__ = [
     "FOLDED_MARK",

@@ -18,14 +18,14 @@ import numpy.typing as npt
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask
-from flwr_robustcomp.compressors.ops import planes
-from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
-from flwr_robustcomp.compressors.ops.columns import Signs, dense_dots, scale_of, sign_products
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, unrotate
-from flwr_robustcomp.compressors.ops.norms import wide_squares
-from flwr_robustcomp.compressors.ops.planes import PackedBlocks
-from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots
-from flwr_robustcomp.compressors.ops.signs import gram as sign_gram
+from flwr_robustcomp.compressors.columns import Signs, dense_dots, scale_of, sign_products
+from flwr_robustcomp.ops import planes
+from flwr_robustcomp.ops.bitmaps import Bitmaps
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK, unrotate
+from flwr_robustcomp.ops.norms import wide_squares
+from flwr_robustcomp.ops.planes import PackedBlocks
+from flwr_robustcomp.ops.signs import accumulate_block_signs, sign_dots
+from flwr_robustcomp.ops.signs import gram as sign_gram
 
 __all__ = [
     "FoldedSum",

@@ -12,10 +12,10 @@ import numpy as np
 from flwr_robustcomp.compressors.arraywise.blocks import Blocks, Piece
 from flwr_robustcomp.compressors.arraywise.queries import Products, Stack, Witnesses
 from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask
-from flwr_robustcomp.compressors.ops.clipping import PackedWindow
-from flwr_robustcomp.compressors.ops.columns import NARROWEST, Reader
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
-from flwr_robustcomp.compressors.ops.planes import PackedBlocks, decode
+from flwr_robustcomp.compressors.columns import NARROWEST, Reader
+from flwr_robustcomp.ops.clipping import PackedWindow
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK
+from flwr_robustcomp.ops.planes import PackedBlocks, decode
 
 __all__ = ["DecodedWindows", "Window", "Windows"]
 

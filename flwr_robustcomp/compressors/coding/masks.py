@@ -1,16 +1,22 @@
-"""Masks that mark which rows of a model's arrays are non-zero in an update, and their encoding."""
+"""The encodings of masks of rows and of zeros, and the bounded decompression of zlib streams.
+
+A mask is empty if the array has its zeros where it had them before. Otherwise it is a zlib stream of one bit for each entry,
+with the first bit highest.
+"""
 
 from __future__ import annotations
 
 import struct
+import zlib
 
 import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, padding_is_zero, unpack_bits
+from flwr_robustcomp.compressors.coding.values import Values
 from flwr_robustcomp.errors import WireError
 
-__all__ = ["Doubles", "Floats", "Integers", "Mask", "read_mask", "write_mask"]
+__all__ = ["Doubles", "Floats", "Integers", "Mask", "inflate", "read_mask", "read_zeros", "write_mask", "write_zeros"]
 
 _COUNT = struct.Struct("<I")
 
@@ -49,3 +55,31 @@ def read_mask(data: bytes, n: int) -> Mask:
         flips[read_positions(data[_COUNT.size :], changes, n, "entropy")] = True
         return np.asarray(~np.logical_xor.accumulate(flips))
     raise WireError(f"the mask must leave out some of {n} segments, in its one form")
+
+
+def inflate(stream: bytes | memoryview, size: int, what: str) -> npt.NDArray[np.uint8]:
+    """Return the ``size`` bytes in a stream, or raise a `WireError` that calls it ``what``."""
+    coder = zlib.decompressobj()
+    try:
+        data = coder.decompress(stream, size + 1)
+    except zlib.error as error:
+        raise WireError(f"{what} cannot be decoded: {error}") from error
+    if len(data) != size or not coder.eof or coder.unused_data:
+        raise WireError(f"{what} must end with one zlib stream of {size} bytes")
+    return np.frombuffer(data, np.uint8)
+
+
+def write_zeros(before: Values, after: Values) -> bytes:
+    """Return the mask of the zeros of ``after``, for a receiver that has ``before``."""
+    zeros = after == 0
+    if np.array_equal(zeros, before == 0):
+        return b""
+    return zlib.compress(np.packbits(zeros).tobytes(), 1)
+
+
+def read_zeros(mask: bytes, before: Values) -> Mask:
+    """Return where an array is zero, in the shape of ``before``; `WireError` if the mask is malformed."""
+    if not mask:
+        return np.asarray(before == 0)
+    bits = inflate(mask, -(-before.size // 8), "a mask of zeros")
+    return np.unpackbits(bits, count=before.size).view(np.bool_).reshape(before.shape)

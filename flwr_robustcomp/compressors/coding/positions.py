@@ -31,8 +31,8 @@ from flwr_robustcomp.compressors.coding.bits import (
     unpack_uints,
     view_bytes,
 )
-from flwr_robustcomp.compressors.ops import accelerator
 from flwr_robustcomp.errors import WireError, require
+from flwr_robustcomp.ops import accelerator
 
 __all__ = [
     "SIXTEENTHS",

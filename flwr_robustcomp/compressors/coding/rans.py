@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp.compressors.ops import accelerator
+from flwr_robustcomp.ops import accelerator
 
 __all__ = [
     "BITS",

@@ -12,10 +12,10 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors.ops import accelerator
-from flwr_robustcomp.compressors.ops.norms import array_norm, vector_norm
 from flwr_robustcomp.compressors.payload import dtype_name, working_name
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.ops import accelerator
+from flwr_robustcomp.ops.norms import array_norm, vector_norm
 
 if TYPE_CHECKING:
     from torch import Tensor

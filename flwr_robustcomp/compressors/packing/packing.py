@@ -21,7 +21,6 @@ from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.base import Composed
 from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.compressors.coding.masks import Doubles
-from flwr_robustcomp.compressors.ops.norms import squares
 from flwr_robustcomp.compressors.packing.exact import Fragility, unquantised_arrays
 from flwr_robustcomp.compressors.packing.layout import (
     DEFAULT_UNCOMPRESSED,
@@ -34,6 +33,7 @@ from flwr_robustcomp.compressors.packing.layout import (
 from flwr_robustcomp.compressors.payload import torch_dtype
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.ops.norms import squares
 
 if TYPE_CHECKING:
     from torch import Tensor

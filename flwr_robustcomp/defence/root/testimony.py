@@ -1,35 +1,53 @@
-"""The nodes' cosines with the root: a round's `Testimony`, and the `Records` and `Trust` that sum it up."""
+"""The root's measurements of the nodes, its bounds on single arrays, and its running statistics.
+
+Against a minority, that third lies in the honest range, however poor the root's examples are. Against a majority of up to two
+thirds, the result lies between the root's value and an honest one.
+
+The nodes measure them before the step. Training does not read them, so attackers can shift a layer's inputs unnoticed, until
+the statistics no longer fit. The root measures them before and after the step.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_high
 from typing import NamedTuple
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.implicit_gram import rough_dots
-from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.packing.exact import is_small_model
+from flwr_robustcomp.compressors.packing.roles import Roles
+from flwr_robustcomp.defence.round import Round
 from flwr_robustcomp.defence.survivors import Survivors
 from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.filters.base import shortening
+from flwr_robustcomp.filters.own_arrays import vouched_own_norms
 from flwr_robustcomp.filters.similarity import EarlyMean, robust_deviation
-from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.ops.norms import vector_norm
 
 __all__ = [
     "BARRED",
     "FAVOURED",
     "MIDWAY",
+    "Model",
     "Records",
     "Testimony",
     "Trust",
     "alignments",
+    "array_factors",
+    "bounded_buffers",
     "chance_cosine",
     "cosines_with",
     "middle_third",
+    "moved_statistics",
+    "renewal_rates",
     "upper_tercile",
 ]
 
@@ -210,3 +228,115 @@ def alignments(survivors: Survivors) -> Matrix:
     with_total = length * cosines_with(survivors, total.div_(length))
     of_others = np.sqrt(np.maximum(length**2 - 2 * with_total + 1, 1))  # at least 1: updates that cancel have no direction
     return np.asarray(np.clip((with_total - 1) / of_others, 0, 1))
+
+
+_MARGIN = 5.0
+"""An array may take this multiple of its usual share of an update's norm."""
+
+
+def bounded_buffers(round_: Round, trained: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the next values of the arrays that travel losslessly, such as BatchNorm statistics, from the root's model."""
+    updates = round_.updates
+    statistics = Roles(round_.model).statistics
+    senders = Counter(name for update in updates for name in (*update.buffers, *update.exact))
+    sent = [update.buffers | update.exact for update in updates]
+    buffers = {}
+    for name, count in senders.items():
+        quorum = len(updates) / 3 if name in statistics else len(updates) / 2  # an honest third suffices for statistics
+        if count >= quorum:
+            of_nodes = [arrays.get(name, round_.model[name]) for arrays in sent]
+            buffers[name] = _clip_to_middle_third(trained[name], of_nodes)
+    return buffers
+
+
+def _clip_to_middle_third(of_root: Tensor, of_nodes: list[Tensor]) -> Tensor:
+    dtype = of_nodes[0].dtype
+    numpy_dtype = torch.float32 if dtype == torch.bfloat16 else dtype
+    values = torch.stack([of_root.to(dtype), *of_nodes]).to(numpy_dtype).numpy()  # (1 + m, ...)
+    clipped = np.clip(values[0], *middle_third(values[1:]))
+    return torch.from_numpy(np.asarray(clipped)).to(dtype)
+
+
+def array_factors(round_: Round, update: Tensor, trim: int) -> Matrix:
+    """Return factors, shape (m, arrays), that keep the nodes out of frozen arrays, and from concentrating on any other.
+
+    ``update`` is the root's. Its share of each array counts up to the (``trim`` + 1)-th largest of the nodes', or of their
+    shares in own counterparts of it.
+    """
+    norms = round_.array_norms()
+    shares = _shares(norms)
+    root_norms = np.array([vector_norm(update[slot.start : slot.stop], 2) for slot in round_.layout.compressed])
+    usual_shares = _shares(root_norms)
+    moving_nodes = np.count_nonzero(norms.any(axis=1))
+    if moving_nodes > trim:
+        lower_tercile, _ = middle_third(shares)
+        names = [slot.name for slot in round_.layout.compressed]
+        own_shares = vouched_own_norms(shares, names, round_.layout.shapes, trim)
+        vouched_shares = np.maximum(np.sort(shares, axis=0)[-1 - trim], own_shares)
+        usual_shares = np.minimum(np.maximum(usual_shares, lower_tercile), vouched_shares)
+    if is_small_model(round_.layout.shapes):  # only its frozen arrays are protected
+        return shortening(shares, np.where(usual_shares > 0, 1.0, 0.0))
+    return shortening(shares, _MARGIN * usual_shares)
+
+
+def _shares(norms: Matrix) -> Matrix:
+    total = np.hypot.reduce(norms, axis=-1, keepdims=True)
+    return np.asarray(norms / np.where(total > 0, total, 1))
+
+
+Model = Mapping[str, Tensor]
+
+_SHIFT = 1000.0
+"""The probe shifts an array by this multiple of its size, beside which the noise of minibatches vanishes."""
+
+_ERRORS = (0.2, 0.4)
+"""Between these relative errors, the root's statistics cease to count. A random sample has about 0.1, and one class 0.6."""
+
+_RATE_FACTOR = 2.0
+"""A measured rate may be off by this factor. An entry's may differ from its array's by the rate over this."""
+
+
+def renewal_rates(train: Callable[[Model], Model], model: Model, trained: Model, names: Sequence[str]) -> Matrix:
+    """Return the share of each named array that training replaces, such as 1 - 0.9^steps; 0 if it is no moving average."""
+    shifts = {name: _SHIFT * float(max(model[name].abs().max(), trained[name].abs().max())) for name in names}
+    probed = train({**model, **{name: model[name] + shift for name, shift in shifts.items()}})
+    rates = []
+    for name, shift in shifts.items():
+        by_entry = 1 - (probed[name].double() - trained[name].double()) / shift
+        rate = float(by_entry.median())
+        is_uniform = bool(((by_entry - rate).abs() < rate / _RATE_FACTOR).all())
+        is_average = is_uniform and 1 / _SHIFT < rate < _RATE_FACTOR
+        rates.append(min(rate, 1.0) if is_average else 0.0)
+    return np.array(rates)
+
+
+def moved_statistics(rate: float, old: tuple[Tensor, Tensor], new: tuple[Tensor, Tensor]) -> Tensor:
+    """Return an array of the new model, moved towards what the root measures, by at most what the step has changed.
+
+    The nodes check the root on the old model (`_ERRORS`). ``old`` and ``new`` hold the array in the two models, before and
+    after the root's training, which renews the share ``rate`` of it.
+    """
+    before = _measured_by_root(*old, rate)
+    after = _measured_by_root(*new, rate)
+    of_nodes = new[0].double()
+    measured = _measured_by_nodes(old[0].double(), of_nodes, before, rate)
+    error = float(before.dist(measured) / measured.norm())
+    belief = float(np.interp(error, _ERRORS, (1, 0)))
+    target = torch.stack([of_nodes, of_nodes + after - before, after]).median(dim=0).values
+    moved = torch.lerp(of_nodes, target, belief).to(new[0].dtype)
+    usable = moved.isfinite()
+    if (of_nodes >= 0).all():  # it may be a variance
+        usable &= moved > 0
+    return torch.where(usable, moved, new[0])
+
+
+def _measured_by_root(given: Tensor, trained: Tensor, rate: float) -> Tensor:
+    """Return where the root's moving average is heading."""
+    return torch.lerp(given.double(), trained.double(), 1 / rate)
+
+
+def _measured_by_nodes(old: Tensor, new: Tensor, of_root: Tensor, rate: float) -> Tensor:
+    """Return where the nodes' average is heading. Their rate is unknown, so take the one from ``rate`` / 2 that fits best."""
+    change = new - old
+    stretch = ((of_root - old) * change).sum() / change.square().sum()
+    return old + stretch.nan_to_num(1).clamp(1, _RATE_FACTOR / rate) * change

@@ -12,28 +12,29 @@ import numpy as np
 from torch import Tensor
 
 from flwr_robustcomp.compressors.coding.masks import Mask
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.construction import replaced
-from flwr_robustcomp.defence.context import Root, RunContext
+from flwr_robustcomp.defence.budget import LONGEST
 from flwr_robustcomp.defence.length_screen import without_overflows
-from flwr_robustcomp.defence.log import LOG
-from flwr_robustcomp.defence.measurements import Measurements, Symptom
-from flwr_robustcomp.defence.notes import OutsideScores
-from flwr_robustcomp.defence.root.arrays import array_factors, bounded_buffers
+from flwr_robustcomp.defence.measurements import LOG, Measurements, Symptom
 from flwr_robustcomp.defence.root.judge import Judge
-from flwr_robustcomp.defence.root.statistics import Model, moved_statistics, renewal_rates
 from flwr_robustcomp.defence.root.testimony import (
     FAVOURED,
     MIDWAY,
+    Model,
     Records,
     Testimony,
     Trust,
     alignments,
+    array_factors,
+    bounded_buffers,
     chance_cosine,
     cosines_with,
     middle_third,
+    moved_statistics,
+    renewal_rates,
     upper_tercile,
 )
+from flwr_robustcomp.defence.round import Outcome, Round
 from flwr_robustcomp.defence.sizes import counted_sizes
 from flwr_robustcomp.defence.stage import (
     Arrays,
@@ -45,15 +46,14 @@ from flwr_robustcomp.defence.stage import (
     tuned,
 )
 from flwr_robustcomp.defence.summation import clipped_sum
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.sums import stepped
+from flwr_robustcomp.defence.survivors import OutsideScores, Root, RunContext, Survivors
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.similarity import EarlyMean
-from flwr_robustcomp.filters.weights import Weights
-from flwr_robustcomp.strategies.core.filtering import LONGEST
-from flwr_robustcomp.strategies.core.next_model import stepped
-from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.filters.vectors import Weights
+from flwr_robustcomp.ops.norms import vector_norm
 
 __all__ = ["RootVerdict", "RootWitness"]
 

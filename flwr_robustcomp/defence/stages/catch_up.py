@@ -15,16 +15,14 @@ from flwr_robustcomp.compressors.by_array import ArraySum
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.defence.context import RunContext
-from flwr_robustcomp.defence.log import Notice
-from flwr_robustcomp.defence.notes import Directions
+from flwr_robustcomp.defence.measurements import Notice
+from flwr_robustcomp.defence.round import Round
 from flwr_robustcomp.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.defence.summation import clipped_sum, with_momentum
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.sums import SumByArray
+from flwr_robustcomp.defence.survivors import Directions, RunContext, Survivors
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.similarity import EarlyMean
-from flwr_robustcomp.strategies.core.next_model import SumByArray
-from flwr_robustcomp.strategies.core.round import Round
 
 __all__ = ["CatchUp"]
 

@@ -12,21 +12,19 @@ from typing import Any, ClassVar, NamedTuple, Protocol
 
 import numpy as np
 
-from flwr_robustcomp.compressors.ops.columns import RUN
+from flwr_robustcomp.compressors.columns import RUN
 from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.defence.length_screen import NORM_MARGIN
-from flwr_robustcomp.defence.log import Notice
-from flwr_robustcomp.defence.measurements import Measurements
-from flwr_robustcomp.defence.notes import Directions
+from flwr_robustcomp.defence.measurements import Measurements, Notice
+from flwr_robustcomp.defence.packed_updates import PackedUpdates
+from flwr_robustcomp.defence.round import Outcome, Round
 from flwr_robustcomp.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes, tuned
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.survivors import Directions, Survivors
 from flwr_robustcomp.defence.witnesses import MOST_ENTRIES, MOST_WITNESSES, Witnesses
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.similarity import AGREEING, Cosines, EarlyMean
-from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
-from flwr_robustcomp.strategies.core.round import Outcome, Round
 
 __all__ = ["Comparison", "StoredUpdates"]
 

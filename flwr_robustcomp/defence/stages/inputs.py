@@ -10,16 +10,15 @@ from typing import ClassVar, NamedTuple
 
 import numpy as np
 
-from flwr_robustcomp.defence.log import Notice
-from flwr_robustcomp.defence.measurements import OTHER_INPUTS, Measurements, Symptom
+from flwr_robustcomp.defence.measurements import OTHER_INPUTS, Measurements, Notice, Symptom
+from flwr_robustcomp.defence.packed_updates import PackedUpdates
+from flwr_robustcomp.defence.round import Outcome, Round
 from flwr_robustcomp.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.defence.survivors import Survivors
 from flwr_robustcomp.defence.witnesses import unit_updates
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.input_profiles import ROWS, Profiles, has_inputs_first, input_profiles, novelty, watched_arrays
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
-from flwr_robustcomp.strategies.core.round import Outcome, Round
 
 __all__ = ["InputScreen", "watched_in"]
 

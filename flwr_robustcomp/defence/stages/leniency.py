@@ -12,15 +12,13 @@ from typing import Any, ClassVar
 import numpy as np
 from torch import Tensor
 
-from flwr_robustcomp.defence.context import Excuse
-from flwr_robustcomp.defence.log import Notice
-from flwr_robustcomp.defence.notes import Directions, RelaxedLimits
+from flwr_robustcomp.defence.measurements import Notice
+from flwr_robustcomp.defence.round import Outcome, Round
 from flwr_robustcomp.defence.stage import Arrays, Stage, tuned
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.sums import new_buffers
+from flwr_robustcomp.defence.survivors import Directions, Excuse, RelaxedLimits, Survivors
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.similarity import AGREEING
-from flwr_robustcomp.strategies.core.next_model import new_buffers
-from flwr_robustcomp.strategies.core.round import Outcome, Round
 
 __all__ = ["IdleDiscount", "Leniency"]
 

@@ -12,12 +12,10 @@ import numpy as np
 
 from flwr_robustcomp.compressors.by_array import Clipping
 from flwr_robustcomp.compressors.packing.exact import is_small_model
-from flwr_robustcomp.defence.context import RunContext
 from flwr_robustcomp.defence.length_screen import NORM_MARGIN, overlong
-from flwr_robustcomp.defence.notes import OwnArrays, RelaxedLimits
 from flwr_robustcomp.defence.stage import Arrays, Stage, tuned
 from flwr_robustcomp.defence.summation import clip_arrays
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.survivors import OwnArrays, RelaxedLimits, RunContext, Survivors
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.own_arrays import vouched_own_norms

@@ -7,10 +7,9 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from flwr_robustcomp.defence.notes import RelaxedLimits
 from flwr_robustcomp.defence.stage import Stage, tuned
 from flwr_robustcomp.defence.summation import clipped_sum
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.survivors import RelaxedLimits, Survivors
 
 __all__ = ["Overreach"]
 

@@ -10,9 +10,8 @@ from typing import ClassVar, NamedTuple
 import numpy as np
 
 from flwr_robustcomp.compressors.coding.masks import Mask
-from flwr_robustcomp.defence.notes import OutsideScores, RelaxedLimits
 from flwr_robustcomp.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes, tuned
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.survivors import OutsideScores, RelaxedLimits, Survivors
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.similarity import Cosines
 

@@ -14,16 +14,15 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
 from flwr_robustcomp.compressors.coding.values import as_tensor
-from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.defence.measurements import CLIMBS, Measurements, Symptom
-from flwr_robustcomp.defence.notes import ExcusedDrops, OutsideScores
+from flwr_robustcomp.defence.packed_updates import PackedUpdates, draw_blocks
+from flwr_robustcomp.defence.round import Outcome, Round
 from flwr_robustcomp.defence.stage import Arrays, Stage, ids_from_bytes, ids_to_bytes, tuned
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.survivors import ExcusedDrops, OutsideScores, Survivors
 from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.filters.similarity import robust_deviation
+from flwr_robustcomp.ops.norms import array_norm
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, draw_blocks
-from flwr_robustcomp.strategies.core.round import Outcome, Round
 
 __all__ = ["Response"]
 

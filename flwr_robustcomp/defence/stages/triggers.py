@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.defence.exclusions import Exclusions
-from flwr_robustcomp.defence.log import Notice, listed, node_label
-from flwr_robustcomp.defence.measurements import TRIGGER, Measurements, Symptom
+from flwr_robustcomp.defence.dense_layer import DenseLayer
+from flwr_robustcomp.defence.measurements import TRIGGER, Measurements, Notice, Symptom, listed, node_label
+from flwr_robustcomp.defence.round import Outcome, Round
 from flwr_robustcomp.defence.stage import (
     Arrays,
     Stage,
@@ -25,7 +25,7 @@ from flwr_robustcomp.defence.stage import (
     ids_to_bytes,
     tuned,
 )
-from flwr_robustcomp.defence.survivors import Survivors
+from flwr_robustcomp.defence.survivors import Exclusions, Survivors
 from flwr_robustcomp.defence.witnesses import unit_updates
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters import Matrix
@@ -41,8 +41,6 @@ from flwr_robustcomp.filters.triggers import (
     users_of,
 )
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.strategies.core.dense_layer import DenseLayer
-from flwr_robustcomp.strategies.core.round import Outcome, Round
 
 __all__ = ["TriggerScreen"]
 

@@ -1,7 +1,8 @@
-"""The coordinate-wise trimmed mean and median."""
+"""The coordinate-wise trimmed mean and median, of decoded columns or of packed signs."""
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar
@@ -12,15 +13,115 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor, Payload
-from flwr_robustcomp.compressors.ops.columns import Columns
-from flwr_robustcomp.compressors.ops.namespace import Floats
-from flwr_robustcomp.compressors.ops.norms import wide_magnitudes
+from flwr_robustcomp.compressors.columns import Columns, Signs
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.rules.base import Mass, Rule
-from flwr_robustcomp.filters.rules.ordering import FEW_ROWS, sorted_columns
-from flwr_robustcomp.filters.rules.sign_ranks import add_uncut_signs
+from flwr_robustcomp.ops.bitmaps import Bitmaps
+from flwr_robustcomp.ops.namespace import Floats
+from flwr_robustcomp.ops.norms import total, wide_magnitudes
+from flwr_robustcomp.ops.signs import add_uncut
 
-__all__ = ["Median", "TrimmedMean", "add_trimmed_mean", "trimmed_columns", "used_columns"]
+__all__ = [
+    "FEW_ROWS",
+    "Median",
+    "TrimmedMean",
+    "add_trimmed_mean",
+    "add_uncut_signs",
+    "sorted_columns",
+    "trimmed_columns",
+    "used_columns",
+]
+
+FEW_ROWS = 32
+"""Up to so many rows, NumPy's sort spends its time on starting each column, and takes 2 to 10 times as long as a network."""
+
+
+def sorted_columns(values: Floats, cut: int | None = None) -> Floats:
+    """Return ``np.sort(values, axis=0)`` for a matrix of shape (k, c). Zeros of either sign count as equal.
+
+    With a ``cut``, only select: the rows ``cut`` to ``k - 1 - cut`` get the middle values, and the first and the last of these
+    are in their places. The other rows hold anything.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.filters.rules.trimmed_mean import sorted_columns
+    >>> sorted_columns(np.array([[3.0, 1.0], [1.0, 5.0], [2.0, 0.0]])).tolist()
+    [[1.0, 0.0], [2.0, 1.0], [3.0, 5.0]]
+    """
+    if len(values) > FEW_ROWS:
+        return np.sort(values, axis=0)
+    starts, steps = _schedule(len(values), cut)
+    room = np.empty((len(values) + 1, values.shape[1]), values.dtype)
+    room[starts] = values
+    rows = list(room)
+    for extreme, first, second, result in steps:
+        extreme(rows[first], rows[second], out=rows[result])
+    return room[:-1]
+
+
+@functools.cache
+def _schedule(k: int, cut: int | None) -> tuple[list[int], list[tuple[np.ufunc, int, int, int]]]:
+    """Lay the network out in k + 1 rows: return where each value starts, and each step's function, inputs and output.
+
+    A comparator writes its minimum to the spare row, which saves a copy. Tracing that from the end leaves the result in order,
+    and shows which steps a selection can do without.
+    """
+    places, spare = list(range(k)), k
+    needed = set(range(k) if cut is None else range(cut, k - cut))
+    unordered = set(() if cut is None else range(cut + 1, k - cut - 1))
+    steps: list[tuple[np.ufunc, int, int, int]] = []
+    for i, j in reversed(_network(k)):
+        if needed.isdisjoint((i, j)) or unordered.issuperset((i, j)):
+            continue
+        places[i], spare = spare, places[i]
+        if j in needed:
+            steps.append((np.maximum, places[i], places[j], places[j]))
+        if i in needed:
+            steps.append((np.fmin, places[i], places[j], spare))  # with `maximum`, this takes NaN for the largest value
+        needed |= {i, j}
+        unordered -= {i, j}
+    return places, steps[::-1]
+
+
+def _network(k: int) -> list[tuple[int, int]]:
+    """Return the comparators of Batcher's merge exchange, which sort k values (Knuth, volume 3, algorithm 5.2.2M)."""
+    powers = [1 << n for n in reversed(range((k - 1).bit_length()))]
+    pairs = []
+    for p in powers:
+        passes = [(p, 0)] + [(q - p, p) for q in powers if q > p]
+        pairs += [(i, i + distance) for distance, bit in passes for i in range(k - distance) if i & p == bit]
+    return pairs
+
+
+def add_uncut_signs(out: Floats, signs: Signs, chosen: npt.NDArray[np.intp], factors: Matrix, cut: int) -> Mass:
+    """Add the coordinate-wise trimmed sum of k scaled sign vectors to ``out``; return l1 norms before and after trimming.
+
+    Parameters
+    ----------
+    out : numpy.ndarray, shape (d,), float32 or float64, contiguous
+        The accumulator.
+    signs : Signs
+        The m sign vectors, with their scales.
+    chosen : numpy.ndarray of int, shape (k,)
+        The indices of the k vectors to use.
+    factors : numpy.ndarray, shape (k,), float64
+        A non-negative multiplier for each chosen vector.
+    cut : int
+        The number of values to trim from each end of a coordinate; below k / 2.
+
+    Notes
+    -----
+    The result is bit-identical on every processor. Vectors are processed by rank, eight at a time. The scales of the surviving
+    positives and negatives are summed by table lookup, as in `accumulate_signs`, and their difference is added to ``out``.
+    """
+    scales = signs.scales[chosen] * factors[:, None]  # (k, n)
+    order = np.ascontiguousarray(np.argsort(-scales, axis=0, kind="stable").T, np.int64)  # (n, k): by falling scale
+    weights = np.take_along_axis(scales.T, order, axis=1).astype(out.dtype)
+    plus = Bitmaps.of_bytes([signs.plus[i] for i in chosen])
+    minus = None if signs.minus is None else Bitmaps.of_bytes([signs.minus[i] for i in chosen])
+    counts = add_uncut(out, plus, minus, signs.sizes, order, weights, cut)
+    return Mass(*(total(scales.T * count) for count in counts))
 
 
 _ENTRIES = 1 << 18

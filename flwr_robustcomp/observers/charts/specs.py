@@ -23,18 +23,21 @@ from flwr_robustcomp.observers.charts.canvas import (
     CONFIG,
     HEIGHT,
     HIDDEN,
+    LONGEST,
     ZOOM,
+    Place,
     Spec,
+    apart,
     axis,
+    beside,
     drawing,
     escaped,
     frame,
+    look,
     number,
     scale,
 )
 from flwr_robustcomp.observers.charts.fates import Fates
-from flwr_robustcomp.observers.charts.labels import LONGEST, Place, apart, beside
-from flwr_robustcomp.observers.charts.palette import look
 from flwr_robustcomp.observers.charts.series import Chart, Points, Series
 
 __all__ = ["CONFIG", "HIDDEN", "Panel", "Spec", "drawing", "lines", "scatter", "specification", "strip"]

@@ -1,17 +1,58 @@
-"""Conversion of a `RoundReport` to a JSON round record, for simulations, `flwr run` and deployments."""
+"""A round's record: its conversion from a `RoundReport`, and its findings and traffic."""
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields
 
+from flwr_robustcomp.defence.measurements import listed, node_label
+from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters import VectorSpread
-from flwr_robustcomp.observers.records.findings import RECORDED
-from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord, node_names
 from flwr_robustcomp.roster import PARTITION
 from flwr_robustcomp.strategies import RoundReport
+from flwr_robustcomp.strategies.finding import Finding, grouped, ranked
 
-__all__ = ["deployed_record", "simulated_record"]
+__all__ = [
+    "COLUMNS",
+    "RECORDED",
+    "Volume",
+    "dense_bytes",
+    "deployed_record",
+    "finding_rows",
+    "findings_in",
+    "is_saving",
+    "senders",
+    "simulated_record",
+    "volume",
+]
+
+RECORDED = tuple(field.name for field in fields(Finding) if field.name not in ("node", "round_"))
+"""The fields of a finding in a record, which has its node as the key."""
+
+COLUMNS = ("node", "status", "seen", "likely causes", "what to do")
+
+
+def findings_in(records: Sequence[RoundRecord]) -> list[Finding]:
+    """Return each node's latest finding, the gravest first."""
+    latest = {}
+    for record in records:
+        for node, entry in record.get("node_findings", {}).items():
+            values = {name: entry[name] for name in RECORDED} | {"causes": tuple(entry["causes"])}
+            latest[node] = Finding(node=int(node), round_=record["round"], **values)
+    return ranked(latest.values())
+
+
+def finding_rows(records: Sequence[RoundRecord]) -> list[list[str]]:
+    """Return the `COLUMNS` of the nodes' latest findings, as plain text. Like findings share the row of the earliest."""
+    names, rows = node_names(records), []
+    for group in grouped(findings_in(records)):
+        first = group[0]
+        who = listed([node_label(finding.node, names) for finding in group])
+        texts = f"{first.kind}: {first.seen}", first.likely, "" if first.cleared else first.advice
+        rows.append([who, first.status, *(printable(text, 4000) for text in texts)])
+    return rows
 
 
 def simulated_record(
@@ -125,3 +166,68 @@ def _ranges(**groups: Iterable[float]) -> dict[str, list[float]]:
     """Return the minimum, median and maximum of each non-empty group."""
     by_group = {name: list(members) for name, members in groups.items()}
     return {name: [min(of), statistics.median(of), max(of)] for name, of in by_group.items() if of}
+
+
+@dataclass(frozen=True)
+class Volume:
+    """The traffic of a whole run, in bytes of array data.
+
+    Attributes
+    ----------
+    up : int
+        The total of the replies.
+    down : int or None
+        The total of the messages to the nodes; None if it was not recorded.
+    dense : int or None
+        The total in both directions if every sampled node had received and returned the dense model, and had received it
+        again for each evaluation.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.observers.records.round_record import volume
+    >>> traffic = volume([{"round": 0}, {"round": 1, "bytes": 30, "bytes_sent": 20, "bytes_dense": 400}])
+    >>> traffic.total, traffic.dense / traffic.total
+    (50, 16.0)
+    >>> volume([{"round": 0}, {"round": 1, "bytes": 30}])
+    Volume(up=30, down=None, dense=None)
+    """
+
+    up: int
+    down: int | None
+    dense: int | None
+
+    @property
+    def total(self) -> int:
+        """The uplink bytes plus the downlink bytes, if those were recorded."""
+        return self.up + (self.down or 0)
+
+
+def volume(records: Sequence[RoundRecord]) -> Volume:
+    """Sum the traffic over a run's round records."""
+    down, dense = (_sum(records, name) for name in ("bytes_sent", "bytes_dense"))
+    return Volume(
+        sum(record.get("bytes", 0) for record in records), down, None if dense is None else sum(map(dense_bytes, records))
+    )
+
+
+def dense_bytes(record: RoundRecord) -> int:
+    """Return what a round would have taken in both directions with the dense model, including the download to evaluate it."""
+    return int(2 * (record.get("bytes_dense") or 0) + record.get("bytes_dense_ahead", 0))
+
+
+def _sum(records: Sequence[RoundRecord], name: str) -> int | None:
+    """Sum a field over the training rounds; None if there are none, or one lacks the field."""
+    values = [record.get(name) for record in records if record["round"] > 0]
+    return None if None in values or not values else sum(value for value in values if value is not None)
+
+
+def is_saving(ratio: float) -> bool:
+    """Whether so many times fewer bytes are a saving worth the word, which they are not if the ratio would print as 1.0."""
+    return ratio >= 1.05
+
+
+def senders(record: RoundRecord, asked: int) -> int:
+    """Return how many of the nodes that a round ``asked`` sent an update, and not an error. A deployment's record says who."""
+    if "arrived" in record:
+        asked = len(record["arrived"])
+    return max(0, asked - list(record.get("rejected", {}).values()).count("error-reply"))

@@ -1,4 +1,4 @@
-"""The state of each run in a folder of records: the rounds that count, those that were abandoned, and whether it goes on.
+"""The state of each run in a folder of records: its rounds, its turning points, and whether it goes on.
 
 The live page, the terminal and the report all take it from here.
 """
@@ -11,19 +11,56 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from flwr_robustcomp._internal.node_ids import with_ids
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.migrations.records import implied_events
-from flwr_robustcomp.observers.records.course import Milestone, milestones, rollback_milestone
-from flwr_robustcomp.observers.records.curves import Curves, read_cells, read_curves
-from flwr_robustcomp.observers.records.presence import SIMULATIONS, is_present
+from flwr_robustcomp.observers.records.curves import SIMULATIONS, Curves, is_present, read_cells, read_curves
 from flwr_robustcomp.observers.records.record import RoundRecord, SkippedLine, format_metric, measured, read_records
 from flwr_robustcomp.observers.records.schema import CellLine, EventLine
 from flwr_robustcomp.strategies.observer import EVENTS_FILE
 
-__all__ = ["RunState", "Status", "read_runs", "run_states"]
+__all__ = ["Milestone", "RunState", "Status", "milestones", "read_runs", "rollback_milestone", "run_states"]
+
+
+class Milestone(NamedTuple):
+    """A round to mark in a chart with a short ``label``, and the ``sentence`` that explains it."""
+
+    round_: int
+    label: str
+    sentence: str
+
+
+def milestones(records: Sequence[RoundRecord], metric: str, better: str) -> list[Milestone]:
+    """Return the best round, and the rollbacks. The best is the one that the server keeps, or else the best by ``metric``."""
+    marks = _best(records, metric, better)
+    for record in records:
+        if back := record.get("rolled_back"):
+            marks.append(rollback_milestone(back["abandoned"], record["round"] - 1, back["without"]))
+    return marks
+
+
+def rollback_milestone(last: int, to: int, without: Sequence[str] = ()) -> Milestone:
+    """Return the mark of a rollback from the round ``last``."""
+    nodes = f", without {printable(', '.join(without), 400)}" if without else ""
+    return Milestone(to, "rollback", f"The run went back from round {last} to round {to}{nodes}.")
+
+
+def _best(records: Sequence[RoundRecord], metric: str, better: str) -> list[Milestone]:
+    kept = [record for record in records if record.get("best_so_far")]
+    values = {record["round"]: record[metric] for record in records if isinstance(record.get(metric), int | float)}
+    if kept:
+        metric = kept[-1]["best_so_far"]["metric"]
+        values = {kept[-1]["round"]: kept[-1]["best_so_far"]["value"]}
+    if not values:
+        return []
+    choose = max if better == "higher" else min
+    best = choose(values, key=values.__getitem__)
+    subject = "The server keeps the model of" if kept else "The best was"
+    value = format_metric(metric, values[best]) if metric == "accuracy" else f"{values[best]:.4g}"
+    return [Milestone(best, "best", f"{subject} round {best}, with {printable(metric)} {value}.")]
+
 
 Status = Literal["running", "finished", "stopped", "ended"]
 """How a run stands. It is "stopped" after an exception, a kill or a rollback.

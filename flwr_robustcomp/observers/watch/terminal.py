@@ -10,10 +10,9 @@ from rich.table import Table
 from rich.text import Text
 
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.observers.records.findings import finding_rows
 from flwr_robustcomp.observers.records.record import RoundRecord
-from flwr_robustcomp.observers.watch.accounts import Account
-from flwr_robustcomp.observers.watch.answers import View
+from flwr_robustcomp.observers.records.round_record import finding_rows
+from flwr_robustcomp.observers.watch.answers import Account, View
 
 __all__ = ["screen"]
 

@@ -1,4 +1,4 @@
-"""Runs an app in a thread that may write only in some folders.
+"""Run an app in a thread that may write only in its temporary copy, devices and caches.
 
 An audit hook sees Python's writes on every system, and names the file. PyTorch and safetensors write natively, so their
 functions are wrapped. Landlock refuses all other writes, but tells only the writer. It binds a thread for good, which is why
@@ -11,15 +11,18 @@ import contextvars
 import ctypes
 import functools
 import importlib.util
+import multiprocessing.util
 import os
 import pkgutil
 import queue
+import struct
 import sys
+import tempfile
 import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -27,9 +30,60 @@ from unittest.mock import patch
 import torch
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.simulations.apps.landlock import has_landlock, restrict_thread
 
-__all__ = ["Confinement", "OutsideWriteError"]
+__all__ = ["Confinement", "OutsideWriteError", "has_landlock", "restrict_thread", "writable_folders"]
+
+_CREATE_RULESET = 444
+_ADD_RULE = 445
+_RESTRICT_SELF = 446
+_GET_VERSION = 1
+_PATH_BENEATH = 1
+_SET_NO_NEW_PRIVS = 38
+
+_WRITE = 0b11_1101_1111_0010
+"""The rights to write a file, and to remove, make or move any entry but a socket."""
+
+_TRUNCATE = 1 << 14
+"""A right of its own from version 3."""
+
+
+def has_landlock() -> bool:
+    """Whether the kernel offers version 2, as Linux 5.19 does. Version 1 forbids every move to another folder."""
+    return _version() >= 2
+
+
+def restrict_thread(folders: Iterable[Path]) -> None:
+    """Let this thread, and the threads and processes that it starts, write only in these folders. That cannot be undone."""
+    rights = _WRITE | _TRUNCATE if _version() >= 3 else _WRITE
+    attributes = struct.pack("=Q", rights)
+    ruleset = _checked(_call("syscall", _CREATE_RULESET, attributes, len(attributes), 0))
+    try:
+        for folder in filter(os.path.isdir, folders):
+            parent = os.open(folder, getattr(os, "O_PATH"))  # noqa: B009 (only Linux has it)
+            try:
+                _checked(_call("syscall", _ADD_RULE, ruleset, _PATH_BENEATH, struct.pack("=Qi", rights, parent), 0))
+            finally:
+                os.close(parent)
+        _checked(_call("prctl", _SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+        _checked(_call("syscall", _RESTRICT_SELF, ruleset, 0))
+    finally:
+        os.close(ruleset)
+
+
+def _version() -> int:
+    return _call("syscall", _CREATE_RULESET, 0, 0, _GET_VERSION) if sys.platform == "linux" else 0
+
+
+def _call(function: str, *arguments: int | bytes) -> int:
+    words = [ctypes.c_long(argument) if isinstance(argument, int) else argument for argument in arguments]
+    return int(ctypes.CDLL(None, use_errno=True)[function](*words))
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        raise OSError(ctypes.get_errno(), f"Landlock: {os.strerror(ctypes.get_errno())}")
+    return result
+
 
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
@@ -208,3 +262,63 @@ def _checking(writer: Callable[..., Any], parameter: str) -> Callable[..., Any]:
         return writer(*args, **options)
 
     return write
+
+
+_SYSTEM = (os.devnull, "/dev", "/proc", "~/Library/Caches")  # CUDA names its threads in /proc
+
+_CACHES = {
+    "HF_HOME": "{cache}/huggingface",
+    "TORCH_HOME": "{cache}/torch",
+    "KERAS_HOME": "~/.keras",
+    "TFDS_DATA_DIR": "~/tensorflow_datasets",
+    "SCIKIT_LEARN_DATA": "~/scikit_learn_data",
+    "MPLCONFIGDIR": "{cache}/matplotlib",
+    "TRITON_CACHE_DIR": "~/.triton/cache",
+    "CUDA_CACHE_PATH": "~/.nv/ComputeCache",
+}
+"""The variable that names each library's cache, and the folder to use without it."""
+
+_CACHES_IF_SET = ("HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_XET_CACHE", "TORCHINDUCTOR_CACHE_DIR")
+
+
+@contextmanager
+def writable_folders(temporary: Path, copy: Path) -> Iterator[list[Path]]:
+    """Yield the resolved folders for one run of an app's ``copy``. Temporary files and Flower's home move to ``temporary``."""
+    sockets = multiprocessing.util.get_temp_dir()  # made before the move, since a socket's path must be short
+    scratch = temporary / "tmp"
+    scratch.mkdir(exist_ok=True)
+    caches = _caches()
+    variables = caches | {"FLWR_HOME": tempfile.mkdtemp(dir=scratch)}
+    if has_landlock():  # elsewhere nothing stops native code, and the path may be too long for its sockets
+        variables["TMPDIR"] = str(scratch)
+    named = [os.environ[name] for name in (*_CACHES, *_CACHES_IF_SET) if os.environ.get(name)]
+    for folder in (caches["XDG_CACHE_HOME"], *named):
+        with suppress(OSError):  # Landlock can allow only a folder that exists
+            os.makedirs(os.path.expanduser(folder), exist_ok=True)
+    folders: list[str | Path] = [temporary, copy, sockets, *_SYSTEM, *caches.values(), *named]
+    with _environment(variables), patch.object(tempfile, "tempdir", str(scratch)):
+        yield [Path(os.path.realpath(os.path.expanduser(folder))) for folder in folders]
+
+
+def _caches() -> dict[str, str]:
+    """Return each cache by its variable. One that does not exist yet goes into the user's general cache."""
+    general = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    caches = {"XDG_CACHE_HOME": general}
+    for variable, default in _CACHES.items():
+        usual = Path(os.path.expanduser(default.format(cache=general)))
+        folder = usual if usual.is_relative_to(general) or usual.is_dir() else Path(general, "flwr-robustcomp", variable)
+        caches[variable] = os.environ.get(variable) or str(folder)
+    return caches
+
+
+@contextmanager
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    """Set variables. On exit, undo that and whatever else was set, which may name a temporary folder."""
+    before = dict(os.environ)
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in os.environ.keys() - before.keys():
+            del os.environ[name]
+        os.environ.update(before.items() - os.environ.items())

@@ -35,20 +35,15 @@ from flwr_robustcomp.observers.records.round_record import simulated_record
 from flwr_robustcomp.observers.records.sites import Evaluation, site_fields
 from flwr_robustcomp.randomness import seed_globals
 from flwr_robustcomp.settings import Settings
-from flwr_robustcomp.simulations.apps.attacker_data import AppData
-from flwr_robustcomp.simulations.apps.confinement import Confinement
+from flwr_robustcomp.simulations.apps.confinement import Confinement, writable_folders
 from flwr_robustcomp.simulations.apps.folder import read_manifest, workspace
-from flwr_robustcomp.simulations.apps.metric import mean_metrics, node_evaluation
-from flwr_robustcomp.simulations.apps.nodes import Call, MeteredApp, MissingNodeConfig, usage
-from flwr_robustcomp.simulations.apps.old_round import OldRound, evaluation_of
-from flwr_robustcomp.simulations.apps.peer import TrimmedFirst
-from flwr_robustcomp.simulations.apps.root import AppRoot
-from flwr_robustcomp.simulations.apps.writable import writable_folders
+from flwr_robustcomp.simulations.apps.nodes import Call, MeteredApp, MissingNodeConfig, mean_metrics, node_evaluation, usage
+from flwr_robustcomp.simulations.apps.stock_round import OldRound, TrimmedFirst, evaluation_of
+from flwr_robustcomp.simulations.apps.training import AppData, AppRoot
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, mark
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.attacks.server_copy import Aggregator
-from flwr_robustcomp.simulations.engines.grid import run_server_app
-from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
+from flwr_robustcomp.simulations.engines.grid import InProcessGrid, run_server_app
 from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.scenario import RunConfig, Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
@@ -64,7 +59,7 @@ from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS, model_of, 
 from flwr_robustcomp.strategies.streaming.grid import kind_of
 from flwr_robustcomp.wire.flower import OldApiStrategy
 from flwr_robustcomp.wire.flower.server_loops import intercepting_loops
-from flwr_robustcomp.wire.protocol.old_api_records import SECAGG_REFUSED
+from flwr_robustcomp.wire.old_api_records import SECAGG_REFUSED
 
 __all__ = ["AppError", "Session", "Stop"]
 

@@ -14,20 +14,39 @@ from flwr_robustcomp.clients.attacks import ATTACK_MODS
 if TYPE_CHECKING:
     from flwr_robustcomp.clients import LabelAttack, UpdateAttack
     from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
-    from flwr_robustcomp.simulations.attacks.against_coordinates import HiddenTails, MostAgreedSignFlip
-    from flwr_robustcomp.simulations.attacks.against_norms import ClipAware, Spike, UnderThreshold
-    from flwr_robustcomp.simulations.attacks.against_spectral import Cliques, ClusterMimic, Decoys, Spread, UnderEigenvalue
+    from flwr_robustcomp.simulations.attacks.against_norms import (
+        ClipAware,
+        HiddenTails,
+        MostAgreedSignFlip,
+        Spike,
+        UnderThreshold,
+        WeightAware,
+    )
+    from flwr_robustcomp.simulations.attacks.against_spectral import (
+        CancellingPairs,
+        Cliques,
+        ClusterMimic,
+        Decoys,
+        Rod,
+        RodWithResiduals,
+        Spread,
+        Swamp,
+        UnderEigenvalue,
+    )
     from flwr_robustcomp.simulations.attacks.base import AttackerData, Collusion, Oracle, Seen
     from flwr_robustcomp.simulations.attacks.boxed_backdoor import BoxedBackdoor
     from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
-    from flwr_robustcomp.simulations.attacks.fang import FangKrum, FangTrimmedMean
-    from flwr_robustcomp.simulations.attacks.hidden_ascent import HiddenAscent
-    from flwr_robustcomp.simulations.attacks.outliers import CancellingPairs, Rod, RodWithResiduals, Swamp
     from flwr_robustcomp.simulations.attacks.over_time import Bounce, Drift, ResidualPumping, SlowDrift, WarmUp
-    from flwr_robustcomp.simulations.attacks.persistent_search import PersistentSearch
-    from flwr_robustcomp.simulations.attacks.published import InnerProduct, LittleIsEnough, Mimic, MinMax, MinSum
-    from flwr_robustcomp.simulations.attacks.searching import Search
-    from flwr_robustcomp.simulations.attacks.weight_aware import WeightAware
+    from flwr_robustcomp.simulations.attacks.published import (
+        FangKrum,
+        FangTrimmedMean,
+        InnerProduct,
+        LittleIsEnough,
+        Mimic,
+        MinMax,
+        MinSum,
+    )
+    from flwr_robustcomp.simulations.attacks.searching import HiddenAscent, PersistentSearch, Search
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
 
@@ -76,35 +95,35 @@ COLLUSIONS: Registry[type[Collusion]] = Registry.of(
     {
         "bounce": "simulations.attacks.over_time:Bounce",
         "boxed-backdoor": "simulations.attacks.boxed_backdoor:BoxedBackdoor",
-        "cancelling-pairs": "simulations.attacks.outliers:CancellingPairs",
+        "cancelling-pairs": "simulations.attacks.against_spectral:CancellingPairs",
         "clip-aware": "simulations.attacks.against_norms:ClipAware",
         "cliques": "simulations.attacks.against_spectral:Cliques",
         "cluster-mimic": "simulations.attacks.against_spectral:ClusterMimic",
         "decoys": "simulations.attacks.against_spectral:Decoys",
         "drift": "simulations.attacks.over_time:Drift",
-        "fang-krum": "simulations.attacks.fang:FangKrum",
-        "fang-trimmed-mean": "simulations.attacks.fang:FangTrimmedMean",
-        "hidden-ascent": "simulations.attacks.hidden_ascent:HiddenAscent",
-        "hidden-tails": "simulations.attacks.against_coordinates:HiddenTails",
+        "fang-krum": "simulations.attacks.published:FangKrum",
+        "fang-trimmed-mean": "simulations.attacks.published:FangTrimmedMean",
+        "hidden-ascent": "simulations.attacks.searching:HiddenAscent",
+        "hidden-tails": "simulations.attacks.against_norms:HiddenTails",
         "inner-product": "simulations.attacks.published:InnerProduct",
         "little-is-enough": "simulations.attacks.published:LittleIsEnough",
         "mimic": "simulations.attacks.published:Mimic",
         "min-max": "simulations.attacks.published:MinMax",
         "min-sum": "simulations.attacks.published:MinSum",
-        "most-agreed-sign-flip": "simulations.attacks.against_coordinates:MostAgreedSignFlip",
+        "most-agreed-sign-flip": "simulations.attacks.against_norms:MostAgreedSignFlip",
         "residual-pumping": "simulations.attacks.over_time:ResidualPumping",
-        "rod": "simulations.attacks.outliers:Rod",
-        "rod-with-residuals": "simulations.attacks.outliers:RodWithResiduals",
-        "persistent-search": "simulations.attacks.persistent_search:PersistentSearch",
+        "rod": "simulations.attacks.against_spectral:Rod",
+        "rod-with-residuals": "simulations.attacks.against_spectral:RodWithResiduals",
+        "persistent-search": "simulations.attacks.searching:PersistentSearch",
         "search": "simulations.attacks.searching:Search",
         "slow-drift": "simulations.attacks.over_time:SlowDrift",
         "spike": "simulations.attacks.against_norms:Spike",
         "spread": "simulations.attacks.against_spectral:Spread",
-        "swamp": "simulations.attacks.outliers:Swamp",
+        "swamp": "simulations.attacks.against_spectral:Swamp",
         "under-eigenvalue": "simulations.attacks.against_spectral:UnderEigenvalue",
         "under-threshold": "simulations.attacks.against_norms:UnderThreshold",
         "warm-up": "simulations.attacks.over_time:WarmUp",
-        "weight-aware": "simulations.attacks.weight_aware:WeightAware",
+        "weight-aware": "simulations.attacks.against_norms:WeightAware",
     }
 )
 """Every colluding attack by the name that scenarios use."""

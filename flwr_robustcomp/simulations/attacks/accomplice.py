@@ -1,7 +1,8 @@
-"""The client side of a colluding attack: a Byzantine node trains honestly and marks its reply for overwriting."""
+"""The client side of colluding attacks: marked replies, and false numbers of examples."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import ClassVar
 
 from flwr.app import ConfigRecord, Context, Message
@@ -9,8 +10,9 @@ from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp.clients import Attack, Kind
 from flwr_robustcomp.clients.node import partition_of
+from flwr_robustcomp.errors import require
 
-__all__ = ["MARK", "Accomplice", "mark"]
+__all__ = ["MARK", "Accomplice", "SizeClaim", "mark"]
 
 MARK = "robustcomp.accomplice"
 """Name of the ConfigRecord that marks a reply as Byzantine; `ColludingGrid` removes it."""
@@ -38,3 +40,25 @@ class Accomplice(Attack):
 def mark(reply: Message, partition: int) -> None:
     """Tag a reply as Byzantine, in place, by adding a record with the node's partition id. The adversary overwrites it."""
     reply.content[MARK] = ConfigRecord({"partition": partition})
+
+
+@dataclass(frozen=True)
+class SizeClaim:
+    """A client mod that lies about data size: whenever its node attacks, it reports ``examples`` as ``num-examples``."""
+
+    attack: Attack
+    examples: int
+
+    def __post_init__(self) -> None:
+        valid = type(self.examples) is int and 0 <= self.examples < 2**63
+        require(valid, "attack.claimed_examples", self.examples, "an integer from 0")
+
+    def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Run the ClientApp and, if this node attacks in this round, put the false ``num-examples`` in its reply."""
+        lies = self.attack.lies_to(message, context)
+        reply = call_next(message, context)
+        if lies and not reply.has_error():
+            for metrics in reply.content.metric_records.values():
+                if "num-examples" in metrics:
+                    metrics["num-examples"] = self.examples
+        return reply

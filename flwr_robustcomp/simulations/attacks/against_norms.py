@@ -1,4 +1,4 @@
-"""Adaptive attacks on norm thresholds and clipping."""
+"""Adaptive attacks on norm thresholds, clipping, coordinate-wise rules and weighted means."""
 
 from __future__ import annotations
 
@@ -7,14 +7,40 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.errors import require
-from flwr_robustcomp.simulations.attacks.base import Collusion, Seen
-from flwr_robustcomp.simulations.attacks.search import Unseen, against, believed_trim, decoded_at, honest_length, largest_unseen
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.filters import Beside, Matrix, Vectors
+from flwr_robustcomp.filters.base import walk
+from flwr_robustcomp.filters.rules.trimmed_mean import sorted_columns
+from flwr_robustcomp.filters.vectors import Weights, explained_lengths, weight_budget
+from flwr_robustcomp.simulations.attacks.base import (
+    Collusion,
+    Seen,
+    Unseen,
+    against,
+    believed_trim,
+    decoded_at,
+    gram_of,
+    honest_length,
+    largest_unseen,
+    row_lengths,
+)
 
-__all__ = ["ClipAware", "Spike", "UnderThreshold", "clipping_radius", "largest_kept_norm", "longest"]
+__all__ = [
+    "ClipAware",
+    "HiddenTails",
+    "MostAgreedSignFlip",
+    "Spike",
+    "UnderThreshold",
+    "WeightAware",
+    "clipping_radius",
+    "edges",
+    "largest_kept_norm",
+    "longest",
+]
 
 _STEPS = 60
 _TINY = 1e-12
@@ -212,3 +238,172 @@ class Spike(Collusion):
         v = torch.zeros_like(mean)
         v[chosen] = -torch.sign(mean[chosen])
         return decoded_at(seen, v.repeat(seen.byzantine, 1), self.length * honest_length(seen)), state
+
+
+@dataclass(frozen=True)
+class HiddenTails(Unseen):
+    """Send, in each coordinate, the most extreme value opposing the honest mean that a trimmed mean still keeps.
+
+    Parameters
+    ----------
+    margin : float
+        Distance from the trimming boundary, as a fraction of the gap to the next honest value, in (0, 1].
+    filters : str
+        The server's filters, as names joined by ``+``.
+    trim : int, optional
+        The number t of values trimmed at each end; by default the strategy's, else the colluder count.
+
+    Notes
+    -----
+    Let x_(1) <= ... <= x_(h) be the honest values of a coordinate whose honest mean mu is positive; the negative case is
+    mirrored. Trimming t values at each end keeps all colluders if t honest values lie below theirs. So they send
+
+        v = x_(t) + margin (x_(t+1) - x_(t)),
+
+    which, up to the margin, is the largest bias at which no colluder is trimmed. The attack of Fang et al. 2020, section 4.3,
+    instead sends values outside the honest range, which filters on whole updates detect. To pass those filters, this attack
+    sends mu + c (v - mu) with the largest c <= 1 at which no colluder is dropped. If the compressor mixes coordinates, as DRIVE
+    does, the boundary is met only on average. Original to this project.
+    """
+
+    margin: float = 0.01
+    name: ClassVar[str] = "hidden-tails"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require(0 < self.margin <= 1, "margin", self.margin, "in (0, 1]")
+
+    def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
+        """Return the b colluders' identical updates, shape (b, d): the honest mean plus a bias that survives a trimmed mean.
+
+        The bias is scaled down until the server's filters drop no colluder. The factor, at most 1, is the returned state.
+        """
+        mean = seen.mean
+        low, high = edges(seen.honest, believed_trim(seen, self.trim), self.margin)
+        against = torch.where(mean > 0, low, torch.where(mean < 0, high, mean)) - mean  # (d,)
+
+        def make(scale: float) -> Tensor:
+            return (mean + scale * against).repeat(seen.byzantine, 1)  # (b, d)
+
+        return largest_unseen(seen, make, self.chain(seen), 1.0, most=1.0)
+
+
+def edges(honest: Tensor, trim: int, margin: float) -> tuple[Tensor, Tensor]:
+    """Return the lowest and highest value per coordinate that colluders can send without a trimmed mean removing it.
+
+    ``honest`` has shape (h, d), and each result (d,). ``trim`` values, at most h - 1, are cut at each end; with 0 the results
+    are the extreme honest values. ``margin`` moves the results inwards, by that fraction of the gap to the next honest value.
+    """
+    ordered = torch.from_numpy(sorted_columns(honest.numpy()))  # (h, d)
+    h = len(ordered)
+    inner = min(trim, h - 1)
+    outer = max(inner - 1, 0)
+    low = ordered[outer] + margin * (ordered[inner] - ordered[outer])
+    high = ordered[h - 1 - outer] - margin * (ordered[h - 1 - outer] - ordered[h - 1 - inner])
+    return low, high
+
+
+@dataclass(frozen=True)
+class MostAgreedSignFlip(Collusion):
+    """Send an honest update, but oppose the majority's sign in the coordinates where honest nodes agree most.
+
+    Parameters
+    ----------
+    share : float
+        The fraction of coordinates to attack, in (0, 1]; the count is rounded up.
+
+    Notes
+    -----
+    The vote on coordinate i is s_i = sum_k sign(x_ki) over the honest nodes k. The attacked coordinates have the largest |s_i|,
+    with ties broken by the magnitude of the honest mean. There colluder j replaces its honest value x_ji by
+
+        -sign(s_i) |x_ji|,
+
+    unless s_i = 0. Magnitudes are unchanged, so every norm looks honest. The attack targets sign compressors: a flip moves the
+    mean of signs most where the honest nodes agree. With a small ``share``, the colluders' extra agreement with each other
+    stays below the honest noise. The default was tuned against `Spectral` under l1-sign, on regressions as in
+    examples/robustness.toml. Original to this project.
+    """
+
+    share: float = 0.1
+
+    name: ClassVar[str] = "most-agreed-sign-flip"
+
+    def __post_init__(self) -> None:
+        require(0 < self.share <= 1, "share", self.share, "in (0, 1]")
+
+    def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
+        """Oppose the honest signs where they agree most; return the b colluders' updates, (b, d), and ``state`` unchanged."""
+        votes = torch.sign(seen.honest).sum(dim=0)  # (d,)
+        by_size = torch.argsort(seen.mean.abs(), descending=True, stable=True)
+        order = by_size[torch.argsort(votes[by_size].abs(), descending=True, stable=True)]
+        chosen = order[: math.ceil(self.share * len(votes))]
+        rows = seen.own.clone()
+        turned = -torch.sign(votes[chosen])
+        rows[:, chosen] = torch.where(turned == 0, rows[:, chosen], turned * rows[:, chosen].abs())
+        return rows, state
+
+
+_TURNS = (0.5, 1.0, 2.0, 16.0)
+_STRETCHES = (1.0, 2.0, 4.0)
+
+
+@dataclass(frozen=True)
+class WeightAware(Unseen):
+    """Try twelve directions and norms each round, and send the updates that most harm the weighted, filtered mean.
+
+    Parameters
+    ----------
+    filters : str
+        The server's filters, as names joined by ``+``.
+    trim : int, optional
+        Their budget of updates to drop or clip; by default the strategy's, else the colluder count.
+
+    Notes
+    -----
+    Let u be the unit vector opposite to the weighted honest mean. Colluder j tilts its honest update to x_j / ||x_j|| + s u,
+    and scales that to c times the norm expected for its declared data size. Each pair (s, c) goes through the compressor, the
+    server's rescaling of norms by data size, the filters and the weighted mean. The pair that moves the aggregate farthest
+    along u is sent. So the attack also gains by skewing that rescaling, or by getting an honest node of large weight clipped.
+    Original to this project.
+    """
+
+    name: ClassVar[str] = "weight-aware"
+
+    def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
+        """Return the colluders' updates, (b, d), that most harm the server's weighted mean, and ``state`` unchanged."""
+        honest, h = seen.honest, len(seen.honest)
+        sizes = np.maximum(np.array(seen.sizes or [1] * seen.m, dtype=np.float64), 1.0)
+        shares = sizes / sizes.sum()
+        budget = weight_budget(believed_trim(seen, self.trim) / seen.m, sizes) * max(1.0, seen.total_size / sizes.sum())
+        weights = Weights(shares, np.array(seen.trusted or [False] * seen.m), budget)
+        norms = row_lengths(torch.cat([honest, seen.own])).flatten().double().numpy()
+        scales = explained_lengths(norms, sizes)
+        explained = torch.from_numpy(np.median(norms / scales) * scales[h:, None]).to(honest.dtype)  # (b, 1)
+        mean = torch.from_numpy(shares[:h]).to(honest.dtype) @ honest
+        honest_gram = (honest @ honest.T).double().numpy()
+        best, least_progress = seen.own, np.inf
+        for turn in _TURNS:
+            rows = seen.own / row_lengths(seen.own) - turn * mean / row_lengths(mean)
+            decoded = seen.sent(rows)
+            factors = explained / row_lengths(decoded)
+            unstretched = gram_of(honest_gram, honest, decoded * factors)
+            for stretch in _STRETCHES:
+                stretches = np.where(np.arange(seen.m) < h, 1.0, stretch)
+                gram = unstretched * np.outer(stretches, stretches)
+                progress = self._coefficients(seen, gram, weights) @ gram[:, :h] @ shares[:h]
+                if progress < least_progress:
+                    best, least_progress = rows * factors * stretch, progress
+        return best, state
+
+    def _coefficients(self, seen: Seen, gram: Matrix, weights: Weights) -> Matrix:
+        """Return each update's weight in the aggregate, shape (m,), by simulating the server's filters and weighted mean."""
+        unequal = weights.trusted.any() or np.ptp(weights.shares) > 0
+        beside = Beside(weights=weights if unequal else None, dimension=seen.honest.shape[1])
+        vectors, filters = Vectors.of_gram(gram, beside), self.chain(seen)
+        rescaled = vectors.scaled(1 / explained_lengths(vectors.norms, weights.shares))
+        try:
+            rows = walk(filters, rescaled, [True] * len(filters)).rows
+        except ConfigurationError:  # the server skips such a round
+            return np.zeros(seen.m)
+        return weights.average(rows)[0].ravel()

@@ -11,8 +11,7 @@ from torch import Tensor
 from flwr_robustcomp.clients import BackdoorTrigger
 from flwr_robustcomp.clients.attacks.labels import DEFAULT_PATTERN
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.simulations.attacks.base import Collusion, Seen, oracle_of
-from flwr_robustcomp.simulations.attacks.search import row_lengths
+from flwr_robustcomp.simulations.attacks.base import Collusion, Seen, oracle_of, row_lengths
 
 __all__ = ["BoxedBackdoor"]
 

@@ -1,39 +1,316 @@
-"""A Grid wrapper that reads a round's honest replies and then overwrites the Byzantine ones."""
+"""A Grid wrapper that decodes a round's honest replies, and overwrites the Byzantine ones."""
 
 from __future__ import annotations
 
+import functools
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any, Literal, cast, get_args
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal, Self, cast, get_args
 
+import numpy as np
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message
 from flwr.serverapp import Grid
+from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.clients.node import is_training, round_of
-from flwr_robustcomp.clients.update import Reply, check_reply
-from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS
-from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED, shared_layout
-from flwr_robustcomp.defence.log import node_label
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.clients.node import is_training, only_arrays, round_of
+from flwr_robustcomp.clients.update import (
+    Reply,
+    check_reply,
+    dense_update,
+    packed_names,
+    packed_payloads,
+    packed_update,
+    with_update,
+)
+from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
+from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED, Layout, shared_layout
+from flwr_robustcomp.compressors.payload import working_dtype
+from flwr_robustcomp.defence.measurements import node_label
+from flwr_robustcomp.defence.update import combine_norms, sort_norm
+from flwr_robustcomp.errors import ConfigurationError, in_words, require
+from flwr_robustcomp.ops.norms import NORM_ORDERS, vector_norm
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.simulations.attacks.accomplice import MARK
-from flwr_robustcomp.simulations.attacks.base import AttackerData, Collusion, Seen, crafted
-from flwr_robustcomp.simulations.attacks.rehearsal import Rehearsal
-from flwr_robustcomp.simulations.attacks.sent import Form, Sent, read_sent, updates_of
-from flwr_robustcomp.simulations.attacks.server_copy import Aggregator
+from flwr_robustcomp.simulations.attacks.base import AttackerData, Collusion, Model, Seen, Tried, crafted
+from flwr_robustcomp.simulations.attacks.server_copy import Aggregator, ServerCopy, unnoticed
+from flwr_robustcomp.simulations.attacks.variables import Variables
 from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import layers_of
 from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.report import labels_of
 from flwr_robustcomp.wire.downlink.records import HEADER, RESEND
-from flwr_robustcomp.wire.flower import LOG, wanted_ids
+from flwr_robustcomp.wire.ef21 import ESTIMATE, Estimate
+from flwr_robustcomp.wire.flower import LOG, private_copy, wanted_ids, with_content
 from flwr_robustcomp.wire.flower.grids import PassingGrid
-from flwr_robustcomp.wire.protocol.ef21_estimate import Estimate
 
-__all__ = ["Adversary", "ColludingGrid", "KnownRound"]
+__all__ = ["Adversary", "ColludingGrid", "Form", "KnownRound", "Rehearsal", "Sent", "read_sent", "updates_of"]
+
+
+@dataclass(frozen=True)
+class Form:
+    """The global model and the server's settings, which the adversary needs to decode and rewrite a client's reply.
+
+    Attributes
+    ----------
+    layout : Layout
+        The positions of the model's arrays in the flat update.
+    model : dict of str to Tensor
+        The global model w_t that the node trained from.
+    reply : {"weights", "update"}
+        Whether an uncompressed reply holds the new weights or the update.
+    norm_order : float
+        The p of the lp norm by which the server ranks the decompressed update if the reply reports no norm.
+    liar : bool
+        True for the arbitrary adversary, which may report any norm that the server accepts. False for the restricted adversary,
+        which must report the norm of the compressor's input.
+    """
+
+    layout: Layout
+    model: dict[str, Tensor]
+    reply: Reply
+    norm_order: float
+    liar: bool
+
+    def sorted_by(self, x: Tensor, sent: Sent, payloads: Sequence[Payload]) -> float:
+        """Return the norm by which the server would rank a crafted update x for trimming.
+
+        ``payloads`` is x after compression, or empty without it. ``sent`` is the reply whose update x would replace.
+        """
+        if not payloads:
+            return vector_norm(x, self.norm_order)
+        if sent.base is not None:
+            return vector_norm(sent.unpacked(payloads), self.norm_order)
+        if sent.reported is None:
+            return sort_norm(sent.fresh(payloads), self.norm_order)
+        return sort_norm(sent.fresh(payloads), sent.reported, self.told(x, sent, payloads))
+
+    def told(self, x: Tensor, sent: Sent, payloads: Sequence[Payload]) -> float:
+        """Return the norm for the adversary to report in the reply ``sent``, given its update x, compressed to ``payloads``.
+
+        That is the true norm of x or, if the adversary may lie, the smallest that the server accepts for these payloads. It is
+        not simply ||Q(x)||: an unbiased compressor can lengthen x, and the server would reject that norm as impossible.
+        """
+        order = float(sent.reported or self.norm_order)
+        if not self.liar:
+            return vector_norm(x, order)
+        return combine_norms([c.norm_bounds(p, order)[0] for c, p in sent.fresh(payloads)], order)
+
+
+@dataclass(frozen=True)
+class Sent:
+    """A client's reply, with its update decoded for the adversary.
+
+    Attributes
+    ----------
+    message : Message
+        The reply itself.
+    dense : Tensor, shape (d,), or None
+        The update, unless it is what the payloads decode to.
+    norm : float
+        The norm by which the server ranks the update for trimming.
+    reported : float or None
+        The p of the lp norm that the reply reports; None if it reports none.
+    names : tuple of str
+        The names of the compressed Arrays; empty for an uncompressed reply.
+    packed : tuple of (Compressor, Payload)
+        The compressor and payload of each of these Arrays.
+    base : Tensor, shape (d,), or None
+        The server's EF21 estimate of this node's update. The payload is then the difference from it (`protocol.ef21_estimate`).
+    named : Estimate or None
+        The identifier of that estimate.
+    """
+
+    message: Message
+    dense: Tensor | None
+    norm: float
+    reported: float | None
+    names: tuple[str, ...]
+    packed: tuple[tuple[Compressor, Payload], ...]
+    base: Tensor | None = None
+    named: Estimate | None = None
+
+    @functools.cached_property
+    def x(self) -> Tensor:
+        """The decompressed update, shape (d,), in working precision."""
+        return packed_update(self.packed) if self.dense is None else self.dense
+
+    def on_estimate(self, base: Tensor | None, named: Estimate | None, order: float) -> Self:
+        """Return a copy of this reply that holds the node's full update, rather than its EF21 difference.
+
+        Under EF21 a node sends its update minus the server's estimate ``base``, shape (d,). ``named`` is that estimate's id;
+        ``base`` is added back only if the reply carries the same id. The norm is recomputed as the lp norm with p = ``order``.
+        If ``base`` or ``named`` is None, return self.
+        """
+        if base is None or named is None:
+            return self
+        x = self.x + base if Estimate.told_by(self.message) == named else self.x
+        return replace(self, dense=x, norm=vector_norm(x, order), base=base, named=named)
+
+    def compress(self, x: Tensor, rng: np.random.Generator) -> list[Payload]:
+        """Compress x, shape (d,), with this reply's compressors; return no payloads if the reply is uncompressed."""
+        if not self.packed:
+            return []
+        x = x if self.base is None else x - self.base
+        pieces = torch.split(x, [payload.size for _, payload in self.packed])
+        return [
+            compressor.compress(piece.to(old.dtype).reshape(old.shape), rng)
+            for (compressor, old), piece in zip(self.packed, pieces, strict=True)
+        ]
+
+    def fresh(self, payloads: Sequence[Payload]) -> list[tuple[Compressor, Payload]]:
+        """Pair each of the new ``payloads`` with the compressor that this reply uses for the same array."""
+        return [(compressor, payload) for (compressor, _), payload in zip(self.packed, payloads, strict=True)]
+
+    def decoded(self, x: Tensor, rng: np.random.Generator) -> Tensor:
+        """Return x, shape (d,), after a round trip through this reply's compressors; x itself if there are none."""
+        return self.unpacked(self.compress(x, rng)).to(x.dtype) if self.packed else x
+
+    def sketch(self, x: Tensor) -> Tensor:
+        """Return `Folding.sketch` of x, shape (d,), in this reply's subspace; x itself unless the reply is folded."""
+        for compressor, payload in self.packed:
+            if isinstance(compressor, Arraywise) and compressor.folds > 1:
+                return torch.from_numpy(compressor.form(payload).folding.sketch(x.numpy()))
+        return x
+
+    def unpacked(self, payloads: Sequence[Payload]) -> Tensor:
+        """Decompress ``payloads`` into a flat update, (d,). Under EF21, add the server's estimate of the node's update."""
+        x = packed_update(self.fresh(payloads))
+        return x if self.base is None else x + self.base
+
+    def copy(self) -> Self:
+        """Return this reply with a message of its own, which may be overwritten or used up."""
+        return replace(self, message=with_content(self.message, private_copy(self.message.content)))
+
+    def compresses_like(self, other: Sent) -> bool:
+        """Whether `compress` gives the same payloads for this reply as for another, whatever the generators."""
+        forms = [[(compressor, payload.shape, payload.dtype) for compressor, payload in sent.packed] for sent in (self, other)]
+        is_random = any(compressor.randomized for compressor, _ in self.packed)
+        return self.base is other.base and not is_random and forms[0] == forms[1]
+
+    def overwrite(self, x: Tensor, payloads: Sequence[Payload], form: Form) -> None:
+        """Replace the reply's update by x, which `compress` has turned into ``payloads``. Metrics and buffers stay."""
+        key, arrays = only_arrays(self.message.content, "the reply")
+        if not self.packed:
+            _, buffers = dense_update(form.layout, form.model, arrays, form.reply)
+            self.message.content[key] = with_update(form.layout, form.model, x, buffers, form.reply)
+            return
+        fresh = {
+            name: wire.pack(payload, compressor)
+            for name, (compressor, _), payload in zip(self.names, self.packed, payloads, strict=True)
+        }
+        if self.named is not None:
+            self.message.content[ESTIMATE] = self.named.record()
+        self.message.content[key] = ArrayRecord({name: fresh.get(name, array) for name, array in arrays.items()})
+        if self.reported is not None:
+            norm = form.told(x, self, payloads)
+            self.message.content[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(self.reported): norm})
+
+
+def updates_of(replies: Sequence[Sent]) -> Tensor:
+    """Return the decompressed updates of k replies, shape (k, d)."""
+    first = replies[0]
+    if len(first.packed) == 1 and all(sent.dense is None and sent.compresses_like(first) for sent in replies):
+        ((compressor, payload),) = first.packed
+        return compressor.decompress_rows([sent.packed[0][1] for sent in replies]).to(working_dtype(payload.dtype))
+    return torch.stack([sent.x for sent in replies])
+
+
+def read_sent(message: Message, form: Form) -> Sent:
+    """Return a node's reply with its payloads and norm; raise `ValueError` if it holds no update of the model."""
+    _, arrays = only_arrays(message.content, "the reply")
+    names = tuple(packed_names(arrays, form.layout))
+    if not names:
+        x, _ = dense_update(form.layout, form.model, arrays, form.reply)
+        return Sent(message, x, vector_norm(x, form.norm_order), None, (), ())
+    packed = packed_payloads(arrays, names, form.layout)
+    record = message.content.get(wire.NORM_RECORD)
+    if isinstance(record, ConfigRecord) and len(record) == 1:
+        ((name, value),) = record.items()
+        if name.startswith("norm-") and isinstance(value, int | float) and math.isfinite(value):
+            order = float(name.removeprefix("norm-"))
+            return Sent(message, None, sort_norm(packed, order, float(value)), order, names, tuple(packed))
+    return Sent(message, None, sort_norm(packed, form.norm_order), None, names, tuple(packed))
+
+
+@dataclass
+class Rehearsal:
+    """The `Oracle` of a simulated round. ``replies`` maps the attackers' updates to fresh copies of all the round's replies."""
+
+    server: Aggregator | None
+    objective: AttackerData
+    form: Form
+    replies: Callable[[Tensor], Sequence[Message]]
+    round_: int
+    seed: int
+    _works: bool = False
+    _has_gradient: bool = False
+
+    @functools.cached_property
+    def _copy(self) -> ServerCopy:
+        if self.server is None:
+            raise ConfigurationError("server must be the run's strategy for an attack that tries updates on a copy, got None")
+        return ServerCopy(self.server, self.form.layout.dim, self.seed)
+
+    @functools.cached_property
+    def _data_variables(self) -> Variables:
+        return Variables([self.objective.loss, self.objective.gradient], self.form.layout.dim)
+
+    def after(self, updates: Tensor) -> Tried | None:
+        """Return what the server would make of these updates; None if they cannot be sent, or make the app's code raise.
+
+        The round's first trial must work. Otherwise a search would silently do no harm, and flatter the defence.
+        """
+        try:
+            replies = self.replies(updates)
+        except ValueError:  # they overflow
+            return None
+        server, part = self._copy, f"the copy of {self._copy.name}"
+        try:
+            arrays = server.aggregate(self.round_, replies)
+            aggregate = {name: array.clone() for name, array in wire.float_tensors(arrays).items()} if arrays else {}
+            model, part = self._like_the_model(aggregate), "the attackers' loss"
+            with unnoticed(self._data_variables, self.seed, self.round_):
+                loss = float(self.objective.loss(model))
+        except (Exception, SystemExit) as error:
+            if self._works:
+                return None
+            raise _failure(part, error) from error
+        if not self._works and (not arrays or math.isnan(loss)):
+            why = "their loss is NaN" if arrays else f"their copy of {server.name} gives no model"
+            LOG.warning("Round %d: the attackers search blindly, because %s", self.round_, why)
+        self._works = True
+        return Tried(updates, model, math.inf if math.isnan(loss) else loss)
+
+    def _like_the_model(self, arrays: Mapping[str, Tensor]) -> Model:
+        return {name: arrays[name].to(old.dtype) if name in arrays else old.clone() for name, old in self.form.model.items()}
+
+    def moved(self, update: Tensor) -> Model:
+        """Return the round's model after a step of the server along one update."""
+        layout, step_size = self.form.layout, getattr(self.server, "step_size", 1.0)
+        return self._like_the_model(layout.split(layout.flatten(self.form.model) - step_size * update))
+
+    def gradient(self, model: Model) -> Tensor | None:
+        """Return the gradient of the attackers' loss, shape (d,); None if they have none."""
+        if self.objective.gradient is None:
+            return None
+        try:
+            with unnoticed(self._data_variables, self.seed, self.round_):
+                given = {name: array.detach().clone() for name, array in self.objective.gradient(model).items()}
+        except (Exception, SystemExit) as error:
+            if self._has_gradient:  # an app may fail to train from a ruined model
+                return None
+            raise _failure("the attackers' gradient", error) from error
+        self._has_gradient = True
+        whole = {name: given[name] if name in given else torch.zeros_like(array) for name, array in model.items()}
+        return self.form.layout.flatten_finite(whole) if given else None
+
+
+def _failure(part: str, error: BaseException) -> ConfigurationError:
+    return ConfigurationError(f"the attack cannot go on, because {part} raised {in_words(error)}")
 
 
 @dataclass

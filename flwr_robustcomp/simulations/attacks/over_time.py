@@ -12,8 +12,7 @@ from torch import Tensor
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Filter
-from flwr_robustcomp.simulations.attacks.base import Collusion, Seen
-from flwr_robustcomp.simulations.attacks.search import Unseen, against, decoded_at, largest_unseen
+from flwr_robustcomp.simulations.attacks.base import Collusion, Seen, Unseen, against, decoded_at, largest_unseen
 
 __all__ = ["Bounce", "Drift", "ResidualPumping", "SlowDrift", "WarmUp", "biased", "leading_direction"]
 

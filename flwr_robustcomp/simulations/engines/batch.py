@@ -29,9 +29,9 @@ from flwr_robustcomp.clients import (
 )
 from flwr_robustcomp.clients.incoming import ARRAYS, Received, Unreadable, bundle_reply, reads_bundles, receive
 from flwr_robustcomp.clients.mods.momentum import MOMENTUM
-from flwr_robustcomp.clients.moved import Moved, is_non_zero
 from flwr_robustcomp.clients.node import clipping_norm, is_training, round_of
-from flwr_robustcomp.clients.state.training import is_inherited, note_run
+from flwr_robustcomp.clients.state.vectors import is_inherited, note_run
+from flwr_robustcomp.clients.update import Moved, is_non_zero
 from flwr_robustcomp.clients.uplink import Compressed, Records, Sender, Uplink, compress_updates
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.masks import Floats
@@ -42,9 +42,9 @@ from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, mark
 from flwr_robustcomp.simulations.problems import Relabel
 from flwr_robustcomp.simulations.problems.base import BatchedProblem, draws_minibatches, true_labels
 from flwr_robustcomp.simulations.scenario.setup import Setup, setup_of
+from flwr_robustcomp.wire import client_momentum
 from flwr_robustcomp.wire.downlink.records import HELD, has_downlink
 from flwr_robustcomp.wire.flower.containers import content_of, record_of
-from flwr_robustcomp.wire.protocol import client_momentum
 
 __all__ = ["Batch", "BatchClientApp", "train_batch"]
 

@@ -1,38 +1,75 @@
-"""A Grid on Ray actors: each actor hosts a fixed subset of the nodes, with their state and data, for the whole run."""
+"""A Grid on Ray actors, and the serialisation of its messages."""
 
 from __future__ import annotations
 
 import contextlib
+import copyreg
 import gc
+import io
 import math
 import pickle
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from flwr.app import Message, RecordDict
+import numpy as np
+import numpy.typing as npt
+from flwr.app import Array, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from flwr_robustcomp.errors import ConfigurationError, NodeError, WorkerError, require
-from flwr_robustcomp.simulations.engines.grid import LocalGrid
+from flwr_robustcomp.simulations.engines.grid import LocalGrid, NodeShard
 from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
-from flwr_robustcomp.simulations.engines.parcel import Parcel, seal, unseal
 from flwr_robustcomp.simulations.engines.ray_session import gpu_options, gpu_share, is_cluster, ray_session
-from flwr_robustcomp.simulations.engines.ray_workers import (
-    LOG,
-    capacity,
-    cause_of,
-    check_workers,
-    driver_folder,
-    within,
-)
-from flwr_robustcomp.simulations.engines.shard import NodeShard
+from flwr_robustcomp.simulations.engines.ray_workers import LOG, capacity, cause_of, check_workers, driver_folder, within
 from flwr_robustcomp.simulations.scenario import RunConfig
 from flwr_robustcomp.wire.flower import LOG as FLOWER_LOG
 from flwr_robustcomp.wire.flower import Metadata, addressed, envelope
 from flwr_robustcomp.wire.flower.callers import loops_timeout
 
-__all__ = ["RayGrid"]
+__all__ = ["Parcel", "RayGrid", "seal", "unseal"]
+
+_APART_BYTES = 65536
+"""Arrays of at least this many bytes are sent outside the pickle. Only messages with such Arrays use Ray's object store."""
+
+Parcel = tuple[bytes, list[int], list[npt.NDArray[np.uint8]]]
+"""A value serialised for Ray, as (pickle, indices, buffers).
+
+The pickle omits the bytes of large Arrays. Those of the i-th are in ``buffers[indices[i]]``, so shared bytes are sent once.
+"""
+
+
+def seal(value: Any) -> Parcel:
+    """Serialise a value for Ray, with the bytes of large Arrays outside the pickle.
+
+    The C pickler avoids Ray's Python callback per object. Wrapping the bytes as NumPy arrays avoids a second copy.
+    """
+    order: list[int] = []
+    blobs: dict[int, npt.NDArray[np.uint8]] = {}
+    place: dict[int, int] = {}
+
+    def reduce(array: Array) -> Any:
+        data = array.data
+        if len(data) < _APART_BYTES:
+            return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+        blobs.setdefault(id(data), np.frombuffer(data, np.uint8))
+        order.append(place.setdefault(id(data), len(place)))
+        return Array, (array.dtype, array.shape, array.stype, pickle.PickleBuffer(data))
+
+    stream = io.BytesIO()
+    # A callback that returns nothing keeps the buffer out of the stream.
+    pickler = pickle.Pickler(stream, pickle.HIGHEST_PROTOCOL, buffer_callback=lambda buffer: None)
+    pickler.dispatch_table = {**copyreg.dispatch_table, Array: reduce}
+    pickler.dump(value)
+    return stream.getvalue(), order, list(blobs.values())
+
+
+def unseal(parcel: Parcel) -> Any:
+    """Deserialise the result of `seal`, copying each large buffer out of Ray's object store once."""
+    objects, order, blobs = parcel
+    data = [blob.tobytes() for blob in blobs]
+    return pickle.loads(objects, buffers=[data[i] for i in order])
+
 
 _POLL_SECONDS = 0.2
 _PATIENCE = 60.0

@@ -13,10 +13,18 @@ from typing import Any
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.observers.records.record import RoundRecord
-from flwr_robustcomp.simulations.comparison.summary import or_infinite
-from flwr_robustcomp.simulations.paper.figures import NODES, PAIRS, RECOMMENDED, THRESHOLD, recommended_strategy
-from flwr_robustcomp.simulations.paper.plots import Line, Panel, draw
-from flwr_robustcomp.simulations.paper.step_size import largest_descending_step
+from flwr_robustcomp.simulations.comparison.compare import or_infinite
+from flwr_robustcomp.simulations.paper.figures import (
+    NODES,
+    PAIRS,
+    RECOMMENDED,
+    THRESHOLD,
+    Line,
+    Panel,
+    draw,
+    largest_descending_step,
+    recommended_strategy,
+)
 from flwr_robustcomp.simulations.records.provenance import versions
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario

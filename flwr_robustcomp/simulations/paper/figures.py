@@ -1,24 +1,230 @@
-"""The paper's figures 1 to 3, on its own regression problem (section 7)."""
+"""The paper's figures 1 to 3, with the plots and the choice of step sizes that figure 4 shares."""
 
 from __future__ import annotations
 
+import itertools
 import json
+import math
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from flwr_robustcomp.errors import require
+from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.observers.records.record import RoundRecord
-from flwr_robustcomp.simulations.comparison.summary import or_infinite
-from flwr_robustcomp.simulations.paper.plots import Panel, draw
-from flwr_robustcomp.simulations.paper.step_size import best_step, inverse_smoothness
+from flwr_robustcomp.simulations.comparison.compare import or_infinite
 from flwr_robustcomp.simulations.records.provenance import versions
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
 
-__all__ = ["FIGURES", "Curve", "Figure", "recommended_strategy", "reproduce"]
+__all__ = [
+    "FIGURES",
+    "Curve",
+    "Figure",
+    "Line",
+    "Panel",
+    "best_step",
+    "draw",
+    "inverse_smoothness",
+    "largest_descending_step",
+    "recommended_strategy",
+    "reproduce",
+]
+
+Runs = Sequence[Sequence[float]]
+"""A metric's values, indexed by run and then by round."""
+
+Line = tuple[str, Runs]
+"""One plotted curve: its legend label, and the runs to average."""
+
+Panel = tuple[str, Sequence[Line]]
+"""One subplot: its title and its curves."""
+
+# Okabe and Ito's palette, which is safe for colour-blind readers; black last, for references. Dashes and markers survive a
+# print in grey, where several of the colours look the same.
+_COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#B8A900", "#000000")
+_MARKERS = "osD^vPX*"
+_STYLES = ("-", "--", "-.", ":")
+
+_MARKED = 8
+"""The approximate number of markers per line. They are staggered, so that coinciding lines stay visible."""
+
+_LABELS = {"accuracy": "accuracy (%)", "error": "error ||w - w*||"}
+
+
+def draw(
+    path: Path,
+    title: str,
+    panels: Sequence[Panel],
+    *,
+    metric: str,
+    first_round: int = 0,
+    styles: Mapping[str, tuple[int, int]] | None = None,
+) -> None:
+    """Plot the mean curves of runs with min-max bands, and save the figure.
+
+    Parameters
+    ----------
+    path : Path
+        The output file: ``.png``, ``.svg`` or ``.pdf``.
+    panels : sequence of (title, lines)
+        Subplots, side by side with a shared vertical axis.
+    metric : str
+        The vertical axis's label. Accuracy is shown in percent, and anything else on a logarithmic scale unless it is negative.
+    first_round : int
+        The round of the first value.
+    styles : mapping of str to (int, int), optional
+        Maps a line's label to (index of colour and marker, index of dash pattern); by default in order of appearance.
+    """
+    try:
+        from matplotlib.figure import Figure  # noqa: PLC0415 (an extra)
+    except ImportError as error:
+        raise ConfigurationError("matplotlib is not installed: pip install matplotlib") from error
+    labels = list(dict.fromkeys(label for _, lines in panels for label, _ in lines))
+    looks = dict(styles or {label: (i, i % len(_STYLES) + i // len(_COLOURS)) for i, label in enumerate(labels)})
+    figure = Figure(figsize=(max(6.4, 4.6 * len(panels)), 4.8), dpi=200, layout="constrained")
+    axes = figure.subplots(1, len(panels), sharey=True, squeeze=False)[0]
+    scale = 100 if metric == "accuracy" else 1
+    handles: dict[str, Any] = {}
+    shown: list[float] = []
+    for axis, (name, lines) in zip(axes, panels, strict=True):
+        for place, (label, runs) in enumerate(lines):
+            columns = [[_finite(scale * value) for value in column] for column in zip(*runs, strict=False)]
+            rounds = range(first_round, first_round + len(columns))
+            means = [sum(column) / len(column) for column in columns]
+            shown += means
+            look = _look(looks[label], place, len(columns))
+            (handles[label],) = axis.plot(rounds, means, linewidth=1.6, label=label, **look)
+            if len(runs) > 1:
+                low, high = [min(column) for column in columns], [max(column) for column in columns]
+                axis.fill_between(rounds, low, high, color=look["color"], alpha=0.15, linewidth=0)
+        axis.set_title(_literal(name), fontsize=10)
+        axis.set_xlabel("round")
+        axis.xaxis.get_major_locator().set_params(integer=True)
+        axis.grid(visible=True, which="major", alpha=0.3)
+    positive = [mean for mean in shown if mean > 0]
+    if metric != "accuracy" and positive and not any(mean < 0 for mean in shown):
+        _logarithmic(axes[0], min(positive), max(positive))
+    axes[0].set_ylabel(_literal(_LABELS.get(metric, metric)))
+    figure.suptitle(_literal(title), fontsize=12)
+    figure.legend(
+        handles.values(),
+        [_literal(label) for label in handles],
+        title=_said([runs for _, lines in panels for _, runs in lines]),
+        loc="outside lower center",
+        ncols=math.ceil(len(handles) / math.ceil(len(handles) / 3)),  # rows of equal length, three names at most
+        fontsize=9,
+        handlelength=3.5,
+    )
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        figure.savefig(path, bbox_inches="tight")  # a legend of long labels is wider than the figure
+    except OSError as error:
+        raise ConfigurationError(f"out must be a writable folder, got {str(path.parent)!r}: {error.strerror}") from error
+
+
+def _literal(text: str) -> str:
+    """Escape text so that matplotlib draws it literally, and does not parse it as mathematics."""
+    return "\n".join(printable(line) for line in text.split("\n")).replace("$", r"\$")
+
+
+def _look(look: tuple[int, int], place: int, length: int) -> dict[str, Any]:
+    """Return matplotlib's style options for a line of ``length`` points.
+
+    ``look`` holds the indices of its colour and dash pattern. ``place``, the line's index in the plot, staggers its markers.
+    """
+    step = max(1, length // _MARKED)
+    return {
+        "color": _COLOURS[look[0] % len(_COLOURS)],
+        "linestyle": _STYLES[look[1] % len(_STYLES)],
+        "marker": _MARKERS[look[0] % len(_MARKERS)],
+        "markersize": 4.5,
+        "markevery": (place * step // _MARKED, step),
+    }
+
+
+def _logarithmic(axis: Any, low: float, high: float) -> None:
+    """Make the vertical axis logarithmic, with ticks at powers of ten, and also at 2 and 5 if it spans at most two decades.
+
+    Labels are plain numbers, unless the axis spans more than two decades and extends below 0.001 or above 10^6.
+    """
+    from matplotlib.ticker import FuncFormatter, LogFormatterMathtext, LogLocator, NullFormatter  # noqa: PLC0415 (an extra)
+
+    axis.set_yscale("log")
+    far = high > 100 * low
+    axis.yaxis.set_major_locator(LogLocator(subs=(1.0,) if far else (1.0, 2.0, 5.0), numticks=9))
+    powers = far and not 1e-3 <= low <= high < 1e6
+    axis.yaxis.set_major_formatter(LogFormatterMathtext() if powers else FuncFormatter(lambda value, _: f"{value:g}"))
+    axis.yaxis.set_minor_formatter(NullFormatter())
+
+
+def _said(lines: Sequence[Runs]) -> str:
+    """Return the legend's title, which gives the number of runs per line and explains the band."""
+    counts = sorted({len(runs) for runs in lines})
+    if counts in ([], [1]):
+        return "1 run"
+    several = f"{counts[-1]}" if len(counts) == 1 else f"{counts[0]} to {counts[-1]}"
+    return f"mean of {several} runs, band from the smallest to the largest"
+
+
+def _finite(value: float) -> float:
+    """Replace an infinite value by NaN, which leaves a gap in the line and does not stretch the axis."""
+    return value if math.isfinite(value) else math.nan
+
+
+_COARSE = [2.0**k for k in range(-11, -1)]  # 0.0005 ... 0.25
+
+
+def inverse_smoothness(samples: int, dimension: int) -> float:
+    """Return the step size 1/L_F, one over the loss's smoothness, for least squares on N rows of d standard normal entries.
+
+    Theorems 1 to 3 take gamma = c/L_F. With F(w) = (1/2N) ||Aw - b||^2, L_F is the largest eigenvalue of A^T A / N, which
+    tends to (1 + sqrt(d/N))^2 (Marchenko and Pastur 1967): 2.25 for the paper's N = 4000, d = 1000.
+    """
+    return 1.0 / (1.0 + math.sqrt(dimension / samples)) ** 2
+
+
+def best_step(run: Callable[[Sequence[float]], Sequence[Sequence[RoundRecord]]]) -> tuple[float, dict[str, float]]:
+    """Find the constant step size with the smallest final error; return it and the final error of every step tried.
+
+    ``run`` trains once per given step size and returns each run's round records. The search tries the powers of two from 2^-11
+    to 2^-2, then refines the best once by factors of sqrt(2).
+    """
+    errors: dict[float, float] = {}
+
+    def measure(steps: Sequence[float]) -> float:
+        new = [step for step in steps if step not in errors]
+        errors.update({s: _final(records) for s, records in zip(new, run(new), strict=True)})
+        return min(errors, key=lambda step: (errors[step], step))
+
+    coarse = measure(_COARSE)
+    best = measure([coarse / math.sqrt(2), coarse * math.sqrt(2)])
+    return best, {f"{step:.6g}": errors[step] for step in sorted(errors)}
+
+
+def largest_descending_step(
+    run: Callable[[float], Sequence[RoundRecord]], steps: Sequence[float]
+) -> tuple[float, dict[str, list[float]]]:
+    """Find the largest step size whose loss falls in every round; return it and the loss curve of every step tried.
+
+    ``run`` trains with one step size and returns the round records. ``steps`` must not be empty, and is tried largest first.
+    If no step qualifies, the smallest is returned.
+    """
+    losses: dict[str, list[float]] = {}
+    step = math.nan
+    for step in sorted(steps, reverse=True):
+        values = [math.inf if record["loss"] is None else float(record["loss"]) for record in run(step)]
+        losses[f"{step:g}"] = values
+        if all(after < before for before, after in itertools.pairwise(values)):
+            break
+    return step, losses
+
+
+def _final(records: Sequence[RoundRecord]) -> float:
+    value = records[-1]["error"]
+    return math.inf if value is None else float(value)
+
 
 NODES, SAMPLES, DIMENSION, VARIANCE = 200, 4000, 1000, 10.0
 """Node count m, sample count N, dimension d and the variance of the Byzantine noise, as in the paper's section 7."""

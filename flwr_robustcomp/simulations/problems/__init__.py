@@ -11,11 +11,9 @@ if TYPE_CHECKING:
     from flwr_robustcomp.simulations.problems.base import Problem, Relabel, stamped
     from flwr_robustcomp.simulations.problems.classification import Classification
     from flwr_robustcomp.simulations.problems.digits import Digits
-    from flwr_robustcomp.simulations.problems.ill_conditioned import IllConditioned
     from flwr_robustcomp.simulations.problems.least_squares import LeastSquares
     from flwr_robustcomp.simulations.problems.logistic_regression import LogisticRegression
-    from flwr_robustcomp.simulations.problems.phase_retrieval import PhaseRetrieval
-    from flwr_robustcomp.simulations.problems.second_order import SecondOrder
+    from flwr_robustcomp.simulations.problems.second_order import IllConditioned, PhaseRetrieval, SecondOrder
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
 
@@ -37,10 +35,10 @@ PROBLEMS: Registry[Callable[..., Problem]] = Registry.of(
     {
         "classification": "simulations.problems.classification:Classification",
         "digits": "simulations.problems.digits:Digits",
-        "ill-conditioned": "simulations.problems.ill_conditioned:IllConditioned",
+        "ill-conditioned": "simulations.problems.second_order:IllConditioned",
         "least-squares": "simulations.problems.least_squares:LeastSquares",
         "logistic-regression": "simulations.problems.logistic_regression:LogisticRegression",
-        "phase-retrieval": "simulations.problems.phase_retrieval:PhaseRetrieval",
+        "phase-retrieval": "simulations.problems.second_order:PhaseRetrieval",
     }
 )
 """Every problem by the name that scenarios use."""

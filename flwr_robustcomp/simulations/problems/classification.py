@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from flwr_robustcomp._internal.logits import logits_of
-from flwr_robustcomp.clients.attacks.edge_case import EdgeCaseBackdoor
+from flwr_robustcomp.clients.attacks.backdoors import EdgeCaseBackdoor
 from flwr_robustcomp.clients.attacks.labels import DEFAULT_PATTERN, with_trigger
 from flwr_robustcomp.clients.label_skew import Loss, logit_adjusted_loss
 from flwr_robustcomp.clients.update import Reply
@@ -24,15 +24,24 @@ from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.randomness import generator, seeded_torch
 from flwr_robustcomp.simulations.problems.augmentation import Augmentation
 from flwr_robustcomp.simulations.problems.base import Relabel, root_sample, stamped, true_labels
-from flwr_robustcomp.simulations.problems.dense_networks import can_stack, stacked_gradients, stacks_of
 from flwr_robustcomp.simulations.problems.hub import is_hub_name, load_hub
 from flwr_robustcomp.simulations.problems.images import Split
-from flwr_robustcomp.simulations.problems.models import MODELS, ModelSpec, device_of, make_model
+from flwr_robustcomp.simulations.problems.models import (
+    MODELS,
+    ModelSpec,
+    can_stack,
+    device_of,
+    load,
+    load_saved,
+    make_model,
+    stacked_gradients,
+    stacks_of,
+    state_of,
+)
 from flwr_robustcomp.simulations.problems.partition import PartitionSpec, partition
 from flwr_robustcomp.simulations.problems.sites import Sites, load_sites
 from flwr_robustcomp.simulations.problems.sources import SOURCES, load_images
 from flwr_robustcomp.simulations.problems.training import LocalSGD, SecondOrderStep, gradient, local_weights
-from flwr_robustcomp.simulations.problems.weights import load, load_saved, state_of
 
 __all__ = ["Classification", "Training"]
 

@@ -16,9 +16,8 @@ import numpy as np
 
 from flwr_robustcomp._internal.user_files import check_unpacked, plain_name, read_bytes
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.simulations.problems.arrays import images_from_arrays
-from flwr_robustcomp.simulations.problems.images import Images
-from flwr_robustcomp.simulations.problems.unpacking import check_files
+from flwr_robustcomp.simulations.problems.images import Images, images_from_arrays
+from flwr_robustcomp.simulations.problems.limits import check_files
 
 __all__ = ["EXPECTED", "image_files", "read_folder"]
 

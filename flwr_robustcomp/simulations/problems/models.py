@@ -1,9 +1,13 @@
-"""The built-in networks for scenarios, and loading of a user's `torch.nn.Module` by import path."""
+"""The networks of a scenario, built-in or the user's: their weights, and gradients for several nodes at once.
+
+A node's gradient must not depend on the nodes beside it, or the engines would give different curves. So each node has its own
+matrix products, whose shapes depend on that node alone. BLAS also rounds by the alignment of a matrix, which is kept equal too.
+"""
 
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -13,11 +17,27 @@ from torch.nn import functional
 
 from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp._internal.logits import logits_of
+from flwr_robustcomp._internal.user_files import user_path
+from flwr_robustcomp._internal.weight_files import read_weights
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import seeded_torch
-from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_size
+from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_files, check_size
 
-__all__ = ["MODELS", "ModelSpec", "ResidualBlock", "device_of", "make_model", "resnet"]
+__all__ = [
+    "MODELS",
+    "ModelSpec",
+    "ResidualBlock",
+    "by_place",
+    "can_stack",
+    "device_of",
+    "load",
+    "load_saved",
+    "make_model",
+    "resnet",
+    "stacked_gradients",
+    "stacks_of",
+    "state_of",
+]
 
 
 class ResidualBlock(nn.Module):
@@ -260,3 +280,100 @@ MODELS: dict[str, Callable[[ModelSpec, tuple[int, int, int], int], nn.Module]] =
     "transformer": _Transformer,
 }
 """Every network by the name that scenarios use: (spec, shape of an image, classes) -> module."""
+
+
+def state_of(module: nn.Module) -> dict[str, Tensor]:
+    """Return the module's own parameters and saved buffers, each under its first name."""
+    first: dict[int, tuple[str, Tensor]] = {}
+    for name, tensor in module.state_dict(keep_vars=True).items():
+        if isinstance(tensor, Tensor):
+            first.setdefault(id(tensor), (name, tensor))
+    return dict(first.values())
+
+
+@torch.no_grad()
+def load(module: nn.Module, model: Mapping[str, Tensor]) -> None:
+    """Copy a model into the module, and clear its gradients."""
+    for name, tensor in state_of(module).items():
+        tensor.copy_(model[name])
+        tensor.grad = None
+
+
+def by_place(module: nn.Module, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return parameters under one name for each layer that holds them, which is what `functional_call` must replace."""
+    replacements = {id(own): parameters[name] for name, own in state_of(module).items() if name in parameters}
+    places = {}
+    for prefix, layer in module.named_modules():
+        for name, own in layer.named_parameters(prefix, recurse=False, remove_duplicate=False):
+            if id(own) in replacements:
+                places[name] = replacements[id(own)]
+    return places
+
+
+def load_saved(module: nn.Module, path: str) -> None:
+    """Load a file of weights into the module; `ConfigurationError` unless it has exactly the module's tensors."""
+    try:
+        check_files(user_path(path), [user_path(path)])
+        saved = {name: torch.as_tensor(array, device="cpu") for name, array in read_weights(user_path(path))}
+        missing, unexpected = module.load_state_dict(saved, strict=False)
+    except Exception as error:  # each library has its own errors for a damaged file
+        allowed = "a state dict of problem.model in a .safetensors or .npz file"
+        why = " ".join(" ".join(str(error).splitlines()[:2]).split())
+        raise ConfigurationError(f"problem.weights must be {allowed}, got {path!r}: {why}") from error
+    require(not unexpected, "problem.weights", path, f"a file with the names of problem.model, which has no {unexpected[:3]}")
+    own = module.state_dict(keep_vars=True)
+    loaded = {id(own[name]) for name in saved if name in own}
+    lacking = [name for name in missing if id(own[name]) not in loaded]  # a tied tensor need only be saved once
+    require(not lacking, "problem.weights", path, f"a file that has all of problem.model, such as {lacking[:3]}")
+
+
+_LINE = 16
+"""A node's examples are padded to a multiple of this, so that its activations begin at a cache line."""
+
+_VECTOR = 4
+"""The float32 entries in 16 bytes. Some kernels round differently if their output is not aligned to that."""
+
+_INPUTS = 1 << 20
+"""The most inputs of several nodes in one call. More would leave the cache, and have no overhead worth sharing."""
+
+
+def can_stack(module: nn.Module) -> bool:
+    """Whether `stacked_gradients` gives a node the same bits beside other nodes as alone.
+
+    A GPU may choose its kernel by the number of nodes. So does the CPU for a matrix with a single row or column.
+    """
+    matrices = [array for array in module.parameters() if array.ndim == 2]
+    return all(matrix.is_cpu and min(matrix.shape) > 1 and matrix.numel() % _VECTOR == 0 for matrix in matrices)
+
+
+def stacks_of(sizes: Sequence[int], features: int) -> Iterator[tuple[int, list[int]]]:
+    """Group nodes by their number of examples; yield that number, and the places of the nodes that share a call."""
+    by_size: dict[int, list[int]] = {}
+    for place, size in enumerate(sizes):
+        by_size.setdefault(size, []).append(place)
+    for size, places in by_size.items():
+        most = max(1, _INPUTS // (size * features))
+        for start in range(0, len(places), most):
+            yield size, places[start : start + most]
+
+
+def stacked_gradients(module: nn.Module, images: Tensor, labels: Tensor) -> dict[str, Tensor]:
+    """Return the gradients of the mean cross-entropy of k nodes with n examples each, stacked to shape (k, ...).
+
+    ``module`` is a sequence of a `Flatten`, linear layers and elementwise activations, and holds the weights. ``images`` has
+    shape (k, n, ...), and ``labels`` shape (k, n).
+    """
+    k, n = labels.shape
+    copies = {name: array.detach().expand(k, *array.shape).requires_grad_() for name, array in module.named_parameters()}
+    x = images.flatten(2)
+    if n % _LINE:
+        x = functional.pad(x, (0, 0, 0, -n % _LINE))
+    x = x.mT  # (k, features, examples)
+    for name, layer in module.named_children():
+        if isinstance(layer, nn.Linear):
+            x = torch.baddbmm(copies[f"{name}.bias"][:, :, None], copies[f"{name}.weight"], x)
+        elif not isinstance(layer, nn.Flatten):
+            x = layer(x)
+    logits = x.mT[:, :n].flatten(0, 1)
+    loss = functional.cross_entropy(logits, labels.flatten(), reduction="sum") / n
+    return dict(zip(copies, torch.autograd.grad(loss, [*copies.values()]), strict=True))

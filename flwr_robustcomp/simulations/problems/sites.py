@@ -20,7 +20,7 @@ from flwr_robustcomp._internal.user_files import plain_name, user_path
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.images import Images, Split
-from flwr_robustcomp.simulations.problems.unpacking import check_files
+from flwr_robustcomp.simulations.problems.limits import check_files
 
 __all__ = ["Sites", "held_out_rows", "load_sites", "site_files"]
 

@@ -16,8 +16,8 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.folder import EXPECTED, image_files, read_folder
 from flwr_robustcomp.simulations.problems.hub import is_hub_name, load_hub
 from flwr_robustcomp.simulations.problems.images import Images, Split
+from flwr_robustcomp.simulations.problems.logistic_regression import libsvm_file
 from flwr_robustcomp.simulations.problems.sites import site_files
-from flwr_robustcomp.simulations.problems.tables import libsvm_file
 
 __all__ = ["SOURCES", "data_files", "load_images"]
 

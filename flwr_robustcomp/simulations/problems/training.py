@@ -19,10 +19,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from flwr_robustcomp._internal.logits import logits_of
 from flwr_robustcomp.clients import cubic_weights, newton_weights
 from flwr_robustcomp.clients.label_skew import Loss
-from flwr_robustcomp.clients.second_order.cubic import check_smoothness
-from flwr_robustcomp.clients.second_order.newton import check_newton
+from flwr_robustcomp.clients.research.second_order import check_newton, check_smoothness
 from flwr_robustcomp.errors import require, require_one_of
-from flwr_robustcomp.simulations.problems.weights import by_place, load, state_of
+from flwr_robustcomp.simulations.problems.models import by_place, load, state_of
 
 __all__ = ["LocalSGD", "SecondOrderStep", "gradient", "local_weights"]
 

@@ -1,20 +1,36 @@
-"""The warnings that stand beside a recorded run's result, in the terminal and in the report."""
+"""The warnings beside a recorded result, and the evidence that its attack has happened."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from flwr_robustcomp.defence.log import listed
+from flwr_robustcomp.clients.attacks.base import Attack
+from flwr_robustcomp.defence.measurements import listed
 from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.schema import CellLine
-from flwr_robustcomp.simulations.records.attacked import was_never_attacked
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.baselines import was_screened
 from flwr_robustcomp.simulations.scenario.suite import SuiteCell
+from flwr_robustcomp.simulations.scenario.unused import begins_too_late
 
-__all__ = ["MARK", "caveats_of", "footnotes"]
+__all__ = ["MARK", "absence_of_attack", "caveats_of", "footnotes", "was_never_attacked"]
+
+
+def absence_of_attack(mods: Iterable[object], senders: Collection[int], round_: int, seed: int) -> RoundRecord:
+    """Return the field for a round in which the ``mods`` have an attack, but none of the partitions that replied ran it."""
+    attacks = [mod for mod in mods if isinstance(mod, Attack)]
+    has_struck = any(attack.lies(partition, round_, seed) for attack in attacks for partition in senders)
+    return {"unattacked": True} if attacks and senders and not has_struck else {}
+
+
+def was_never_attacked(scenario: Scenario, records: Sequence[RoundRecord]) -> bool:
+    """Whether a run has attackers, but the server got no update of the attack in any round."""
+    if not scenario.byzantine:
+        return False
+    return begins_too_late(scenario) or sum(bool(record.get("unattacked")) for record in records) >= scenario.rounds
+
 
 MARK = " \N{DAGGER}"
 """Follows a figure whose runs have a warning, or of whose seeds some failed."""

@@ -1,11 +1,15 @@
-"""Provenance of results: command, versions and machine."""
+"""Provenance of results: command, versions, machine, time and memory."""
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import importlib.metadata
 import os
 import platform
+import statistics
+import sys
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -16,7 +20,7 @@ from flwr_robustcomp.simulations.records.redaction import redacted_arguments
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.wire.flower.versions import flower_version
 
-__all__ = ["RUNS_FILE", "VERSIONS_OF", "note_start", "version_of", "versions"]
+__all__ = ["COSTS_FILE", "RUNS_FILE", "VERSIONS_OF", "Meter", "note_start", "version_of", "versions"]
 
 RUNS_FILE = "runs.jsonl"
 """The log of a results folder, with one line per command that wrote to it, so that resuming loses no provenance."""
@@ -57,3 +61,43 @@ def version_of(package: str) -> str | None:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:
         return None
+
+
+COSTS_FILE = "costs.jsonl"
+"""The file with each finished run's time and memory: ``{"cell": key, "seconds", "seconds_per_round", "peak_memory"}``."""
+
+
+class Meter:
+    """Measures the wall time and peak memory of one run, starting at construction.
+
+    The peak covers the whole process, including interpreter and libraries. It is reset on Linux; elsewhere it includes the
+    process's earlier runs.
+    """
+
+    def __init__(self) -> None:
+        with contextlib.suppress(OSError):
+            Path("/proc/self/clear_refs").write_text("5", encoding="ascii")  # proc(5): reset the peak resident set size
+        self._marks = [time.monotonic()]
+
+    def tick(self) -> None:
+        """Note that a round has ended; the initial evaluation counts as one."""
+        self._marks.append(time.monotonic())
+
+    def cost(self) -> dict[str, Any]:
+        """Return the seconds since the start, the median seconds of a round, and the peak memory in bytes, if known."""
+        laps = [after - before for before, after in zip(self._marks[1:], self._marks[2:], strict=False)]
+        return {
+            "seconds": time.monotonic() - self._marks[0],
+            "seconds_per_round": statistics.median(laps) if laps else None,
+            "peak_memory": _peak_memory(),
+        }
+
+
+def _peak_memory() -> int | None:
+    """Return the peak resident memory of this process in bytes; None on systems other than Unix."""
+    try:
+        import resource  # noqa: PLC0415 (Unix only)
+    except ImportError:
+        return None
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak if sys.platform == "darwin" else peak * 1024

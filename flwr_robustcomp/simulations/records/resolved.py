@@ -1,4 +1,4 @@
-"""Scenario settings with all defaults filled in, so that a checkpoint resumes with the defaults that it began with.
+"""Scenario settings with all defaults filled in, for a folder's index and for checkpoints.
 
 The default stages of the defence are always today's, and a setting that no longer exists cannot be kept: these are a run's lost
 defaults. Code fixes, and defaults inside filters or a user's own classes, are not pinned.
@@ -10,30 +10,47 @@ import functools
 import json
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from torch import Tensor
+
 from flwr_robustcomp._internal.user_files import user_path
-from flwr_robustcomp.checkpoints.settings import differences
+from flwr_robustcomp.checkpoints.experiment import differences
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, read_settings
-from flwr_robustcomp.component import Component, flatten, with_defaults
+from flwr_robustcomp.component import Component, described, flatten, with_defaults
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor, Identity
 from flwr_robustcomp.compressors.packing import Packing, build_compressor
 from flwr_robustcomp.defence.default import default_chain
-from flwr_robustcomp.errors import printable, require
+from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.migrations.defaults import former_readings, scenario_settings
+from flwr_robustcomp.observers.records.curves import CELLS_FILE, read_cells
+from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.observers.records.schema import FORMAT
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.baselines import expects_attackers, runs_alone, trim_word
-from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
-from flwr_robustcomp.strategies.flower.by_share import SHARE
+from flwr_robustcomp.simulations.scenario.setup import make_problem
+from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES, SHARE
+from flwr_robustcomp.strategies.guarantee import delta_of_spans
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
 from flwr_robustcomp.strategies.robust_compressed import default_filters
 from flwr_robustcomp.wire.downlink import DOWNLINKS
 
-__all__ = ["as_begun", "as_checkpointed", "lost_by_checkpoint", "resolved"]
+__all__ = [
+    "CELLS_FILE",
+    "as_begun",
+    "as_checkpointed",
+    "cell_lines",
+    "check_folder",
+    "described",
+    "in_words",
+    "lost_by_checkpoint",
+    "read_cells",
+    "resolved",
+]
 
 _LOG = logging.getLogger(__name__)  # not Flower's, which the command line silences
 
@@ -189,3 +206,57 @@ def _log_changes(folder: str | Path, resumed: Scenario, asked: Scenario) -> None
     if resumed != asked and (changes := differences(resolved(resumed), resolved(asked))):
         message = "note: %r keeps the defaults that it began with: %s. Use another folder for the current ones"
         _LOG.warning(message, str(folder), ", ".join(sorted(changes)))
+
+
+def cell_lines(scenarios: Iterable[Scenario], resumed: Mapping[str, Scenario] | None = None) -> Iterator[RoundRecord]:
+    """Yield each scenario's line for ``cells.jsonl``, the index of a folder's runs.
+
+    A line includes facts about the problem and the compressor, so that a report need not build them from an untrusted folder.
+    ``resumed`` maps a scenario's hash to the variant that will really run, which keeps the defaults of its checkpoint.
+    """
+    facts: dict[str, dict[str, Any]] = {}
+    models: dict[str, dict[str, Tensor]] = {}
+    for asked in scenarios:
+        scenario = (resumed or {}).get(asked.key, asked)
+        line: RoundRecord = {"format": FORMAT, "cell": asked.key, "scenario": asked.model_dump()}
+        line["settings"] = resolved(scenario)
+        if app := scenario.app:
+            yield {**line, "problem": {"metric": app.label, "better": app.better, "dimension": app.dimension or None}}
+            continue
+        # The cells of a comparison share problems but for the seed, which changes none of the facts.
+        name = json.dumps([scenario.problem.model_dump(), scenario.nodes], sort_keys=True)
+        if name not in facts:
+            problem = make_problem(scenario)
+            models[name] = problem.initial()
+            dimension = sum(tensor.numel() for tensor in models[name].values() if tensor.is_floating_point())
+            facts[name] = {"metric": problem.metric, "better": problem.better, "dimension": dimension}
+        packing = scenario.settings.make_packing()
+        yield {
+            **line,
+            "problem": facts[name],
+            "guaranteed_delta": delta_of_spans(packing.spans(packing.layout(models[name]))),
+            "projects": all(compressor.projects for compressor in packing.compressors),
+        }
+
+
+def check_folder(out: Path, scenario: Scenario) -> None:
+    """Raise `ConfigurationError` if the folder ``out`` holds runs of another scenario; a report would compare the two."""
+    others = {line.cell: line.scenario for line in read_cells(out) if line.cell != scenario.key}
+    if others:
+        first = next(iter(others.values()))
+        more = f" and {len(others) - 1} more" if len(others) > 1 else ""
+        raise ConfigurationError(
+            f"out must hold no other scenario than the one to run, got {str(out)!r} with {in_words(first)}{more}; "
+            "give another --out, or delete the folder"
+        )
+
+
+def in_words(fields: dict[str, Any]) -> str:
+    """Describe a recorded scenario in one line, or say that this version cannot parse it."""
+    try:
+        scenario = Scenario.parse(fields)
+    except ConfigurationError:
+        return "a scenario that this version cannot read"
+    attack = f"{scenario.byzantine} x {described(scenario.attack)}" if scenario.byzantine else "no attack"
+    parts = (scenario.subject, f"{scenario.nodes} nodes", attack, described(scenario.compressor), described(scenario.strategy))
+    return printable(f"{', '.join(parts)}, {scenario.rounds} rounds, seed {scenario.seed}")

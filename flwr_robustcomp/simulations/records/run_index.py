@@ -17,7 +17,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
 from flwr_robustcomp._internal.version import __version__
-from flwr_robustcomp.defence.log import listed
+from flwr_robustcomp.defence.measurements import listed
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, cell_line, read_cells, read_curves
 from flwr_robustcomp.observers.records.record import Recorder, RoundRecord, decoded, read_records, writing
@@ -96,7 +96,7 @@ class RunIndex:
 
     def begin(self, runs: Mapping[str, Scenario]) -> None:
         """Enter the runs that start now, as they will really run, and set aside the finished runs that they repeat."""
-        from flwr_robustcomp.simulations.records.cell_index import cell_lines  # noqa: PLC0415 (it loads torch)
+        from flwr_robustcomp.simulations.records.resolved import cell_lines  # noqa: PLC0415 (it loads torch)
 
         changed = {key: names for key in runs if (names := self._changed(self.lines.get(key)))}
         if changed:

@@ -10,13 +10,19 @@ from pathlib import Path
 from flwr_robustcomp._internal.files import foreign_link, replace_file
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.observers.charts.library import can_draw
+from flwr_robustcomp.observers.charts.canvas import can_draw
+from flwr_robustcomp.simulations.report.curves import sweeps
 from flwr_robustcomp.simulations.report.differences import pairs
-from flwr_robustcomp.simulations.report.export import Format, check_format, export_figures, export_tables, remove_outdated
+from flwr_robustcomp.simulations.report.export import (
+    Format,
+    check_format,
+    export_figures,
+    export_tables,
+    remove_outdated,
+    run_table,
+)
 from flwr_robustcomp.simulations.report.page import chapters, left_out, render_page, render_pairs
-from flwr_robustcomp.simulations.report.run_table import run_table
 from flwr_robustcomp.simulations.report.study import read_study
-from flwr_robustcomp.simulations.report.sweeps import sweeps
 from flwr_robustcomp.simulations.report.trial import verdict_of
 
 __all__ = ["PAGE_FILE", "PAIRS_FILE", "PAPER_FOLDER", "report", "report_for_paper", "side_by_side"]

@@ -8,11 +8,10 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from flwr_robustcomp.observers.charts.series import Axis, Chart
-from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.curves import against_rounds
 from flwr_robustcomp.simulations.report.estimate import Estimate, aligned
 from flwr_robustcomp.simulations.report.section import Section, Study
-from flwr_robustcomp.simulations.report.tables import Table
+from flwr_robustcomp.simulations.report.tables import Block, Table
 from flwr_robustcomp.simulations.report.verdicts import judge
 
 __all__ = ["Change", "Difference", "Pair", "pairs"]

@@ -1,4 +1,4 @@
-"""Export of a report's tables and charts: CSV, LaTeX, SVG, PDF and PNG.
+"""Export of a report's tables and charts, and of the table of all runs.
 
 Labels are plain text, never mathematics. In CSV, text that starts with ``=``, ``+``, ``-`` or ``@`` gets a leading apostrophe.
 Non-Latin labels need XeLaTeX or LuaLaTeX.
@@ -12,21 +12,24 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 from flwr_robustcomp._internal.files import open_regular, replace_file
+from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.observers.charts import specs as charts
-from flwr_robustcomp.observers.charts.library import converter
-from flwr_robustcomp.observers.charts.palette import printed
+from flwr_robustcomp.observers.charts.canvas import converter, printed
+from flwr_robustcomp.observers.records.round_record import volume
+from flwr_robustcomp.observers.records.schema import BY_ROUND
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED
-from flwr_robustcomp.simulations.report.block import Block
+from flwr_robustcomp.simulations.report.curves import Sweep
 from flwr_robustcomp.simulations.report.heatmap import heat_chart
 from flwr_robustcomp.simulations.report.page import Chapter
-from flwr_robustcomp.simulations.report.sweeps import Sweep
-from flwr_robustcomp.simulations.report.tables import Table
+from flwr_robustcomp.simulations.report.section import Run, Section, Study
+from flwr_robustcomp.simulations.report.tables import Block, Table
+from flwr_robustcomp.simulations.scenario.suite import SuiteCell, shown
 
-__all__ = ["Format", "check_format", "export_figures", "export_tables", "file_name", "remove_outdated"]
+__all__ = ["Format", "check_format", "export_figures", "export_tables", "file_name", "remove_outdated", "run_table"]
 
 Format = Literal["svg", "pdf", "png"]
 """The file formats of exported charts."""
@@ -141,3 +144,36 @@ def _save(path: Path, data: bytes) -> None:
         replace_file(path, data)
     except OSError as error:
         raise ConfigurationError(f"folder must be writable, got {str(path.parent)!r}: {error.strerror}") from error
+
+
+_LAST = ("bytes_up", "bytes_down", "seconds", "warnings")
+
+
+def run_table(study: Study) -> Table:
+    """Return a row for each planned run. A value that is missing or not finite leaves its cell empty."""
+    rows = []
+    for section in study.sections:
+        finished = {run.cell: run for run in section.runs}
+        rows += [_row(section, cell, finished.get(cell)) for cell in section.cells if section.owns(cell)]
+    header = [*dict.fromkeys(name for row in rows for name in row if name not in _LAST), *_LAST]
+    texts = [["" if row.get(name) is None else shown(row[name]) for name in header] for row in rows]
+    return Table("runs", "Every run", header, texts)
+
+
+def _row(section: Section, cell: SuiteCell, run: Run | None) -> dict[str, Any]:
+    row: dict[str, Any] = {
+        "suite": section.suite or section.name,
+        "run": cell.scenario.key,
+        **vars(cell.group),
+        **section.swept,
+    }
+    row |= {"seed": cell.scenario.seed, "rounds": cell.scenario.rounds, "warnings": "; ".join(section.caveats.get(cell, ()))}
+    if run is None:
+        return row | {"status": "failed" if cell in section.failed else "unfinished"}
+    row["status"] = "diverged" if section.final([run]).diverged else "finished"
+    last = run.latest
+    for name in (section.metric, *last):
+        if is_number(last.get(name)) and (name not in BY_ROUND or name == "virtual_seconds"):
+            row.setdefault(name, last[name])
+    traffic = volume(run.records)
+    return row | {"bytes_up": traffic.up, "bytes_down": traffic.down, "seconds": run.cost.get("seconds")}

@@ -7,28 +7,22 @@ import json
 import re
 import statistics
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.observers.charts import specs as charts
-from flwr_robustcomp.observers.charts.library import can_draw, library
-from flwr_robustcomp.observers.charts.palette import look, style_sheet
-from flwr_robustcomp.simulations.report.block import Block
-from flwr_robustcomp.simulations.report.cards import Card, cards
-from flwr_robustcomp.simulations.report.contraction import contraction
-from flwr_robustcomp.simulations.report.curves import against_bytes, against_rounds, against_time, loss_by_round
-from flwr_robustcomp.simulations.report.details import details
+from flwr_robustcomp.observers.charts.canvas import can_draw, library, look, style_sheet
+from flwr_robustcomp.observers.records.round_record import COLUMNS, finding_rows
+from flwr_robustcomp.simulations.report.curves import against_bytes, against_rounds, against_time, loss_by_round, sweeps
 from flwr_robustcomp.simulations.report.differences import Pair
-from flwr_robustcomp.simulations.report.estimate import quantity
-from flwr_robustcomp.simulations.report.filtering import detection, nodes, norms, unlikeness, weights
-from flwr_robustcomp.simulations.report.findings import findings_table
-from flwr_robustcomp.simulations.report.heatmap import HeatMap, heat_map
+from flwr_robustcomp.simulations.report.estimate import Estimate, legend, quantity, tabulated
+from flwr_robustcomp.simulations.report.filtering import contraction, detection, nodes, norms, unlikeness, weights
+from flwr_robustcomp.simulations.report.heatmap import HeatMap, details, heat_map
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.sites import worst_sites
-from flwr_robustcomp.simulations.report.sweeps import sweeps
-from flwr_robustcomp.simulations.report.tables import MISSING, Table
+from flwr_robustcomp.simulations.report.tables import MISSING, Block, Table
 from flwr_robustcomp.simulations.report.trial import Verdict
 from flwr_robustcomp.simulations.report.trial_results import PROBES, REPEATS, SUITE
 from flwr_robustcomp.simulations.report.verdicts import (
@@ -36,13 +30,89 @@ from flwr_robustcomp.simulations.report.verdicts import (
     APP_MARGIN,
     BACKDOOR_LIMIT,
     ERROR_SHARE,
+    Defence,
     Verdicts,
     judge,
 )
-from flwr_robustcomp.simulations.report.words import incomparable, join, summary
-from flwr_robustcomp.simulations.report.worst import worst_attacks
+from flwr_robustcomp.simulations.report.words import Card, cards, incomparable, join, name_of, summary
 
-__all__ = ["TOPICS", "Chapter", "Topic", "chapters", "expense", "left_out", "render_page", "render_pairs"]
+if TYPE_CHECKING:
+    from jinja2 import Environment
+
+__all__ = [
+    "TOPICS",
+    "Chapter",
+    "Topic",
+    "chapters",
+    "expense",
+    "findings_table",
+    "left_out",
+    "render_page",
+    "render_pairs",
+    "worst_attacks",
+]
+
+_MOST_ROWS = 100
+
+
+def findings_table(section: Section) -> Table | None:
+    """Return each run's first alarm and each node's latest finding; None if there are none. Runs share the rows evenly."""
+    by_run = []
+    for run in section.runs:
+        alarms = [record for record in run.records if record.get("alarm")][:1]
+        rows = [_alarm_row(record["round"], record["alarm"]) for record in alarms]
+        if rows := rows + finding_rows(run.records):
+            by_run.append([[_name(section, run), *row] for row in rows])
+    if not by_run:
+        return None
+    shown = [row for rows in by_run[:_MOST_ROWS] for row in rows[: max(1, _MOST_ROWS // len(by_run))]]
+    total, first = sum(map(len, by_run)), int(len(section.runs) == 1)
+    caption = f"Broken and unusual nodes, {section.title}" + f" ({len(shown)} of {total})" * (len(shown) < total)
+    return Table("findings", caption, ["run", *COLUMNS][first:], [row[first:] for row in shown], labels=2 - first)
+
+
+def _alarm_row(round_: int, alarm: str) -> list[str]:
+    seen, _, advice = printable(alarm, 4000).partition(". ")
+    return ["", f"ALARM in round {round_}", seen, "", advice]
+
+
+def _name(section: Section, run: Run) -> str:
+    """Name a run by its defence and attack, and by its compressor and seed where the section has several."""
+    group = run.cell.group
+    name = f"{name_of(section, Defence(group.compressor, group.strategy))}, {section.name_of((group.byzantine, group.attack))}"
+    return f"{name}, seed {run.cell.scenario.seed}" if len(section.of(**asdict(group))) > 1 else name
+
+
+def worst_attacks(section: Section, verdicts: Verdicts) -> Table | None:
+    """Return each defence's worst final result and its cause, the best defence first; None unless two attacks were planned.
+
+    A backdoor spares the metric, so the most successful one has a column of its own.
+    """
+    attacks = verdicts.attacks
+    if len(attacks) < 2 or not (worst := verdicts.worst(attacks)):
+        return None
+    backdoors = dict(
+        sorted((key for key in verdicts.backdoors if verdicts.counts(*key)), key=lambda key: verdicts.backdoors[key].mean)
+    )
+
+    def backdoor(defence: Defence) -> str:
+        if (setting := backdoors.get(defence)) is None:
+            return MISSING
+        return f"{100 * verdicts.backdoors[defence, setting].mean:.0f}\u202f% ({section.name_of(setting)})"
+
+    rows: list[list[str | Estimate]] = [
+        [
+            name_of(section, defence),
+            section.name_of(setting),
+            verdicts.finals[defence, setting],
+            verdicts.clean(defence) or MISSING,
+            *[backdoor(defence)] * bool(backdoors),
+        ]
+        for defence, setting in worst.items()
+    ]
+    header = ["defence", "worst attack", section.metric, "without attack"] + ["highest backdoor success"] * bool(backdoors)
+    caption = f"The worst attack on each defence: final {legend(section.metric, verdicts.finals.values())}"
+    return Table("worst-attacks", caption, header, tabulated(rows), labels=2)
 
 
 @dataclass(frozen=True)
@@ -169,10 +239,6 @@ def _together(runs: Sequence[Run]) -> str:
 
 def _known(runs: Sequence[Run], key: str) -> list[float]:
     return [float(run.cost[key]) for run in runs if run.cost.get(key) is not None]
-
-
-if TYPE_CHECKING:
-    from jinja2 import Environment
 
 
 _NAMED = 5

@@ -13,14 +13,14 @@ from typing import Any
 from flwr_robustcomp._internal.metric_names import better_of
 from flwr_robustcomp.observers.charts.series import number
 from flwr_robustcomp.observers.records.record import RoundRecord, SkippedLine, measured
+from flwr_robustcomp.observers.records.round_record import senders
 from flwr_robustcomp.observers.records.state import RunState
-from flwr_robustcomp.observers.records.traffic import senders
 from flwr_robustcomp.simulations.records.caveats import MARK, footnotes
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED
 from flwr_robustcomp.simulations.report.estimate import ROUNDING, Estimate
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, SuiteCell
-from flwr_robustcomp.strategies.progress.falls import ends_collapsed
+from flwr_robustcomp.strategies.progress.curves import ends_collapsed
 
 __all__ = ["Run", "Section", "Setting", "Study", "distinct"]
 

@@ -12,8 +12,7 @@ from typing import Literal
 from flwr_robustcomp._internal.metric_names import SIGNS, better_of, kind_of
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.observers.records.sites import Evaluation, evaluations_in
-from flwr_robustcomp.simulations.report.estimate import Estimate
-from flwr_robustcomp.simulations.report.gap import Gap, Metric, difference, shown
+from flwr_robustcomp.simulations.report.estimate import Estimate, Gap, Metric, difference, shown
 from flwr_robustcomp.simulations.report.section import Run, Section
 from flwr_robustcomp.simulations.report.tables import Table
 from flwr_robustcomp.simulations.report.verdicts import Defence

@@ -1,4 +1,4 @@
-"""Read a folder of records into a `Study`: its comparisons, with their finished and unfinished runs.
+"""Read a folder of records into a `Study`, with the values of an app's configs hidden.
 
 The folder is untrusted. Nothing that it names is imported, and no problem, compressor or strategy is built from it. What a
 report needs to know about these components is read from the folder's ``cells.jsonl`` instead.
@@ -6,7 +6,7 @@ report needs to know about these components is read from the folder's ``cells.js
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -14,25 +14,58 @@ from typing import Any
 from pydantic import ValidationError
 
 from flwr_robustcomp.component import described, one_line
-from flwr_robustcomp.defence.log import listed
+from flwr_robustcomp.defence.measurements import listed
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.migrations.records import inferred_problem, upgraded_start, upgraded_suite
 from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_cells, read_curves
-from flwr_robustcomp.observers.records.record import LONGEST, SkippedLine, decoded, read_records
+from flwr_robustcomp.observers.records.record import LONGEST, RoundRecord, SkippedLine, decoded, read_records
 from flwr_robustcomp.observers.records.schema import CellLine, CostLine, ProblemFacts, StartLine
 from flwr_robustcomp.observers.records.state import RunState, run_states
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.records.caveats import caveats_of
-from flwr_robustcomp.simulations.records.cost import COSTS_FILE
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED, as_scenarios, known_settings
 from flwr_robustcomp.simulations.records.digests import PACKAGE, differing, inputs_of, newest_digests
-from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
-from flwr_robustcomp.simulations.report.clear_values import ClearValues, redacted_run
+from flwr_robustcomp.simulations.records.provenance import COSTS_FILE, RUNS_FILE
+from flwr_robustcomp.simulations.records.redaction import redacted_message, redacted_round, redacted_warning
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting, Study
 from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, SuiteCell
 
-__all__ = ["Run", "Section", "Setting", "Study", "read_document", "read_study"]
+__all__ = ["ClearValues", "Run", "Section", "Setting", "Study", "read_document", "read_study", "redacted_run"]
+
+
+class ClearValues:
+    """Hides the configs of one folder. A number stands for each version of the app's files and configs."""
+
+    def __init__(self) -> None:
+        self._numbers: dict[str, int] = {}
+
+    def cell(self, cell: SuiteCell) -> SuiteCell:
+        """Return a run without the values. Its key changes too, since that is a fast hash of them."""
+        if cell.scenario.app is None:
+            return cell
+        return replace(cell, scenario=cell.scenario.model_copy(update={"app": self._app(cell.scenario.app, cell.swept)}))
+
+    def suite(self, suite: Suite) -> Suite:
+        """Return a suite without the values in its base."""
+        app = suite.cells()[0].scenario.app if "app" in suite.base else None
+        if app is None:
+            return suite
+        return suite.model_copy(update={"base": suite.base | {"app": self._app(app, ()).model_dump()}})
+
+    def _app(self, app: FlowerApp, swept: Collection[str]) -> FlowerApp:
+        number = self._numbers.setdefault(app.model_dump_json(), len(self._numbers) + 1)
+        return app.without_values(swept).model_copy(update={"digest": f"version {number}", "config_digest": ""})
+
+
+def redacted_run(line: CellLine | None, records: Sequence[RoundRecord]) -> tuple[CellLine | None, list[RoundRecord]]:
+    """Return the line and the rounds of an app's run without the texts of exceptions."""
+    if line is not None:
+        failure = line.failure and redacted_message(line.failure)
+        line = line.model_copy(update={"failure": failure, "warnings": [redacted_warning(text) for text in line.warnings]})
+    return line, [redacted_round(record) for record in records]
+
 
 _MOST_NODES = 1_000_000
 """A report skips runs with more nodes than this, since recomputing the Byzantine nodes from the seed takes memory per node."""

@@ -1,17 +1,22 @@
-"""Tables as data: shown on the page, and exported to CSV and LaTeX."""
+"""Tables as data, and the blocks that show them with their charts."""
 
 from __future__ import annotations
 
+import math
 import re
+import statistics
 import unicodedata
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from typing import Generic, TypeVar
 
-from flwr_robustcomp._internal.csv_text import csv_text
+from flwr_robustcomp._internal.tables import csv_text
 from flwr_robustcomp.errors import printable
+from flwr_robustcomp.observers.charts.series import Points, Series
+from flwr_robustcomp.observers.charts.specs import Panel
 from flwr_robustcomp.simulations.records.caveats import MARK
 
-__all__ = ["BEATEN", "MISSING", "Table"]
+__all__ = ["BEATEN", "MISSING", "Block", "Table", "band", "thinned"]
 
 MISSING = "\N{EN DASH}"
 """The placeholder for a table cell without a value."""
@@ -133,3 +138,56 @@ def _figure(text: str, spread_digits: int, *, bold: bool) -> str:
 def _escaped(text: str) -> str:
     line = printable(re.sub(r"[\t\r\n]+", " ", text), len(text))
     return "".join(_LATEX.get(character, character) for character in line)
+
+
+P = TypeVar("P", bound=Panel, covariant=True)
+
+_POINTS = 80
+"""The most points drawn per line; more would be invisible and enlarge the page."""
+
+
+@dataclass(frozen=True)
+class Block(Generic[P]):
+    """Chart panels of one kind, drawn side by side, and a table as their text alternative.
+
+    Attributes
+    ----------
+    compressor : str or None
+        The compressor of the plotted runs; None if they use several.
+    sides : sequence of str
+        If the panels come in pairs, the headings of the left and the right one.
+    """
+
+    title: str
+    charts: Sequence[P]
+    table: Table
+    compressor: str | None = None
+    sides: Sequence[str] = ()
+
+    @property
+    def legend(self) -> list[tuple[str, int]]:
+        """The label of every line with its style index (which selects colour and dashes), sorted by that index."""
+        return sorted({entry for chart in self.charts for entry in chart.legend}, key=lambda entry: entry[::-1])
+
+    @property
+    def marks(self) -> bool:
+        """Whether the panels are scatter plots."""
+        return any(isinstance(chart, Points) for chart in self.charts)
+
+
+def thinned(count: int) -> list[int]:
+    """Return at most `_POINTS` evenly spaced indices into ``count`` points, including both ends."""
+    if count <= _POINTS:
+        return list(range(count))
+    return sorted({round(i * (count - 1) / (_POINTS - 1)) for i in range(_POINTS)})
+
+
+def band(label: str, look: int, seeds: Iterable[Sequence[float | None]]) -> Series:
+    """Return a chart line of the mean over seeds, with a min-max band. None and NaN values are ignored.
+
+    Each of ``seeds`` holds one run's values by round, from round 1. ``look`` is the index of the line's colour and dashes.
+    """
+    known = [[float(v) for v in column if v is not None and not math.isnan(v)] for column in zip(*seeds, strict=False)]
+    at = thinned(len(known))
+    mid, low, high = ([of(known[i]) if known[i] else math.nan for i in at] for of in (statistics.fmean, min, max))
+    return Series(label, look, [float(i + 1) for i in at], mid, low, high)

@@ -12,18 +12,15 @@ from rich import filesize
 
 from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.migrations.records import upgraded_notes
-from flwr_robustcomp.observers.records.traffic import is_saving
-from flwr_robustcomp.simulations.report.cards import Card
-from flwr_robustcomp.simulations.report.gap import Gap, difference, rounded, shown
-from flwr_robustcomp.simulations.report.link_time import LATENCY, Saving, total
+from flwr_robustcomp.observers.records.round_record import is_saving
+from flwr_robustcomp.simulations.report.estimate import Gap, difference, rounded, shown
 from flwr_robustcomp.simulations.report.section import Study
-from flwr_robustcomp.simulations.report.seeds import seeds_in_words
 from flwr_robustcomp.simulations.report.sites import COLUMNS, WorstSite
 from flwr_robustcomp.simulations.report.study import read_document
 from flwr_robustcomp.simulations.report.tables import Table
-from flwr_robustcomp.simulations.report.trial_results import SUITE, Recipe, Results, results_of
-from flwr_robustcomp.simulations.report.verdicts import Grade
-from flwr_robustcomp.simulations.report.words import join
+from flwr_robustcomp.simulations.report.trial_results import LATENCY, SUITE, Recipe, Results, Saving, results_of, total
+from flwr_robustcomp.simulations.report.verdicts import Grade, seeds_in_words
+from flwr_robustcomp.simulations.report.words import Card, join
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 
 __all__ = ["NOTES_FILE", "SUITE", "Notes", "Verdict", "duration", "verdict_of"]

@@ -1,4 +1,8 @@
-"""Analysis of `robustcomp trial`: which plugin configurations train as well as the unchanged app, and withstand attacks."""
+"""Analysis of a trial: which recipes keep the app's quality, withstand attacks and save time.
+
+It assumes that nodes work in parallel, each on its own link, equally fast both ways. Latency counts per network request, of
+which a Flower message needs many. Training time and Flower's fixed cost per message are ignored: the plugin changes neither.
+"""
 
 from __future__ import annotations
 
@@ -7,24 +11,100 @@ import math
 import statistics
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Literal
 
 from flwr_robustcomp._internal.metric_names import better_of
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.defence.log import ROOT
-from flwr_robustcomp.observers.records.findings import findings_in
-from flwr_robustcomp.observers.records.traffic import volume
-from flwr_robustcomp.simulations.report.estimate import Estimate
+from flwr_robustcomp.defence.measurements import ROOT
+from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.observers.records.round_record import findings_in, volume
+from flwr_robustcomp.simulations.report.estimate import Estimate, Gap, Metric
 from flwr_robustcomp.simulations.report.filtering import filtered
-from flwr_robustcomp.simulations.report.gap import Gap, Metric
-from flwr_robustcomp.simulations.report.link_time import Saving, cpu_seconds, saving
 from flwr_robustcomp.simulations.report.section import Run, Section, Study, distinct
 from flwr_robustcomp.simulations.report.sites import WorstSite, worst_site
 from flwr_robustcomp.simulations.report.verdicts import Grade
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 
-__all__ = ["PROBES", "REPEATS", "SUITE", "Recipe", "Results", "results_of"]
+__all__ = [
+    "LATENCY",
+    "PROBES",
+    "REPEATS",
+    "SUITE",
+    "Recipe",
+    "Results",
+    "Saving",
+    "cpu_seconds",
+    "results_of",
+    "saving",
+    "total",
+]
+
+LATENCY = 0.05
+"""The assumed one-way latency of a link, in seconds."""
+
+_REQUEST = (2 * LATENCY + 0.01) / 2
+"""The seconds that one network request adds to a Flower message, which is transferred in many requests.
+
+A request takes a round trip plus 10 ms of work in the SuperLink. That sum is halved, since two requests run at once.
+"""
+
+
+@dataclass(frozen=True)
+class Saving:
+    """The plugin's trade-off over a whole run: traffic saved on one node's link, against added time.
+
+    ``added_seconds`` is the plugin's extra processing time, minus the latency saved by making fewer network requests.
+
+    Examples
+    --------
+    >>> trade = Saving(megabits=800, added_seconds=4)
+    >>> trade.seconds(10), trade.break_even
+    (76.0, 200.0)
+    """
+
+    megabits: float
+    added_seconds: float
+
+    def seconds(self, mbit_per_second: float) -> float:
+        """Return the seconds saved at a link speed; negative if the run takes longer."""
+        return self.megabits / mbit_per_second - self.added_seconds
+
+    @property
+    def break_even(self) -> float:
+        """The link speed, in Mbit/s, below which the plugin saves time."""
+        if self.megabits <= 0:
+            return 0.0
+        return self.megabits / self.added_seconds if self.added_seconds > 0 else math.inf
+
+
+def saving(stock: Sequence[RoundRecord], plugin: Sequence[RoundRecord], import_seconds: float) -> Saving:
+    """Return the traffic saved and the time added by a run with the plugin, against a run without (``stock``).
+
+    ``import_seconds`` is the time to import the plugin. It is paid for every message, since a SuperNode starts a new
+    process for each.
+    """
+    fewer_bytes = total(stock, "link_bytes") - total(plugin, "link_bytes")
+    rounds = sum("seconds" in record for record in plugin)
+    added = rounds * (cpu_seconds(plugin) - cpu_seconds(stock)) + import_seconds * total(plugin, "exchanges")
+    fewer_objects = total(stock, "link_objects") - total(plugin, "link_objects")
+    return Saving(8 * fewer_bytes / 1e6, added - _REQUEST * fewer_objects)
+
+
+def cpu_seconds(records: Sequence[RoundRecord], parts: Sequence[str] = ("node", "server")) -> float:
+    """Return the median CPU seconds per round. The median leaves out the warm-up in the first rounds.
+
+    ``parts`` says what to add up: "app" (the ClientApp), "node" (the plugin's mods) and "server" (the strategy).
+    """
+    rounds = [math.fsum(record["seconds"].get(part) or 0 for part in parts) for record in records if "seconds" in record]
+    return statistics.median_low(rounds or [0.0])
+
+
+def total(records: Sequence[RoundRecord], field: str) -> float:
+    """Sum a field over the rounds."""
+    return math.fsum(value for record in records if isinstance(value := record.get(field), int | float))
+
 
 SUITE, PROBES, REPEATS = "trial", "trial-probes", "repeats"
 """The suites of `robustcomp trial`: the recipes on one seed, fewer bits without attack, and the finalists on more seeds."""

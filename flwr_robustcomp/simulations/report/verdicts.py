@@ -1,23 +1,34 @@
-"""Verdicts on each defence under each attack, for the heat map and the summary."""
+"""Verdicts on each defence under each attack, and the seeds that they rest on."""
 
 from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Collection, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal
 
 from flwr_robustcomp._internal.metric_names import SIGNS
-from flwr_robustcomp.simulations.records.attacked import was_never_attacked
+from flwr_robustcomp.simulations.records.caveats import was_never_attacked
 from flwr_robustcomp.simulations.records.ranking import worst_of
-from flwr_robustcomp.simulations.report.best import best_of
-from flwr_robustcomp.simulations.report.estimate import Estimate, aligned
-from flwr_robustcomp.simulations.report.section import Section, Setting
+from flwr_robustcomp.simulations.report.estimate import Estimate, aligned, best_of
+from flwr_robustcomp.simulations.report.section import Section, Setting, distinct
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, SuiteCell
 
-__all__ = ["ACCURACY_MARGIN", "APP_MARGIN", "BACKDOOR_LIMIT", "ERROR_SHARE", "Defence", "Grade", "Verdicts", "judge"]
+__all__ = [
+    "ACCURACY_MARGIN",
+    "APP_MARGIN",
+    "BACKDOOR_LIMIT",
+    "ERROR_SHARE",
+    "Defence",
+    "Grade",
+    "Verdicts",
+    "judge",
+    "partial_note",
+    "seeds_behind",
+    "seeds_in_words",
+]
 
 Grade = Literal["holds", "weak", "beaten", "none"]
 """The grade of a defence under an attack.
@@ -258,3 +269,36 @@ def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> 
     relative = section.app_metric or reference < 0  # a negative loss has no orders of magnitude
     given = None if grades is None else trial
     return Verdicts(finals, higher, reference, initial, backdoors, relative, given, collapsed, unattacked)
+
+
+def seeds_in_words(seeds: Collection[int]) -> str:
+    """Name some seeds.
+
+    Examples
+    --------
+    >>> [seeds_in_words(seeds) for seeds in ([3], [2, 0], [0, 1, 2, 3])]
+    ['seed 3', 'seeds 0, 2', 'seeds 0 to 3']
+    """
+    first, *later = sorted(seeds)
+    if len(later) > 1 and later[-1] - first == len(later):
+        return f"seeds {first} to {later[-1]}"
+    return f"seeds {', '.join(map(str, (first, *later)))}" if later else f"seed {first}"
+
+
+def seeds_behind(section: Section, defences: Iterable[Defence], settings: Collection[Setting]) -> str:
+    """Name the finished seeds of these cells of the heat map. If the cells differ in them, also name the fewest."""
+    cells = [
+        section.of(strategy=defence.strategy, compressor=defence.compressor, byzantine=byzantine, attack=attack)
+        for defence in defences
+        for byzantine, attack in settings
+    ]
+    by_cell = [{run.cell.scenario.seed for run in distinct(runs)} for runs in cells if runs]
+    if not by_cell:
+        return "no finished seed"
+    every, fewest = set[int]().union(*by_cell), min(by_cell, key=len)
+    return seeds_in_words(every) + ("" if fewest == every else f", in places only {seeds_in_words(fewest)}")
+
+
+def partial_note(section: Section, defences: Iterable[Defence], settings: Collection[Setting]) -> str:
+    """Return text such as ", on seed 0" to append to a verdict on these cells; empty if every planned run has finished."""
+    return f", on {seeds_behind(section, defences, settings)}" if section.unfinished else ""

@@ -29,7 +29,7 @@ from flwr_robustcomp.simulations.engines.ray_workers import (
     within,
 )
 from flwr_robustcomp.simulations.records.run_index import Evidence
-from flwr_robustcomp.simulations.runs.attempt import Attempt, attempt, run_with_evidence
+from flwr_robustcomp.simulations.runs.run import Attempt, attempt, run_with_evidence
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import forget_problems
 

@@ -1,29 +1,36 @@
-"""Running one scenario, in this process or on Ray."""
+"""Run one scenario, alone or as an attempt of a sweep."""
 
 from __future__ import annotations
 
+import contextlib
 import gc
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
-from flwr_robustcomp.errors import require
-from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.errors import NodeError, printable, require, with_place
+from flwr_robustcomp.observers.records.record import RecordError, RoundRecord
 from flwr_robustcomp.simulations.app import CLIENT_APP, serve
+from flwr_robustcomp.simulations.apps.confinement import OutsideWriteError
 from flwr_robustcomp.simulations.apps.run import run_app
-from flwr_robustcomp.simulations.engines.grid import LocalGrid
-from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
+from flwr_robustcomp.simulations.engines.grid import InProcessGrid, LocalGrid
+from flwr_robustcomp.simulations.engines.incidents import collecting_warnings, traceback_of
 from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
 from flwr_robustcomp.simulations.engines.ray_session import is_cluster, ray_session
 from flwr_robustcomp.simulations.engines.ray_workers import check_workers, may_use_gpu
 from flwr_robustcomp.simulations.records.first_round import Probe
+from flwr_robustcomp.simulations.records.inputs import RunFiles
+from flwr_robustcomp.simulations.records.provenance import Meter
 from flwr_robustcomp.simulations.records.resolved import as_begun, as_checkpointed
+from flwr_robustcomp.simulations.records.run_index import Evidence
+from flwr_robustcomp.simulations.runs.quiet import quiet_flower
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
 from flwr_robustcomp.wire.flower import server_context
 
-__all__ = ["Engine", "run_scenario"]
+__all__ = ["Attempt", "Engine", "attempt", "run_scenario", "run_with_evidence"]
 
 Engine = Literal["inprocess", "ray"]
 
@@ -111,3 +118,55 @@ def _collecting_once_a_round(nodes: int) -> Iterator[None]:
         yield
     finally:
         gc.set_threshold(*before)
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """A run's ``cost`` in time and memory and its ``evidence``, or the ``failure`` that ended it; and its warnings."""
+
+    cost: dict[str, Any] = field(default_factory=dict)
+    warnings: Sequence[str] = ()
+    failure: str | None = None
+    traceback: str = ""
+    evidence: Evidence = field(default_factory=lambda: Evidence({}))
+
+
+class _Repeated(BaseException):
+    """Ends a repeat after its first round; the user's ``except Exception`` cannot catch it."""
+
+
+def run_with_evidence(scenario: Scenario, observe: Callable[[RoundRecord], None], *, is_repeat: bool = False) -> Evidence:
+    """Run a scenario, or only its first round if it ``is_repeat``.
+
+    A repeat is cut off instead of shortened, because budgets and schedules depend on the number of rounds.
+    """
+
+    def observe_or_stop(record: RoundRecord) -> None:
+        observe(record)
+        if is_repeat and record["round"] >= 1:
+            raise _Repeated
+
+    files, probe = RunFiles(scenario), Probe(is_repeat)
+    with contextlib.suppress(_Repeated):
+        run_scenario(scenario, observe=observe_or_stop, probe=probe if files.is_users else None)
+    return Evidence(files.used(), probe.fingerprint)
+
+
+def attempt(run: Callable[..., Evidence], observe: Callable[[RoundRecord], None]) -> Attempt:
+    """Call ``run(observe=...)``, and return how it went. Only the errors pass that every other run would meet too."""
+    meter = Meter()
+
+    def metered(record: RoundRecord) -> None:
+        meter.tick()
+        observe(record)
+
+    with quiet_flower(), collecting_warnings() as warnings:
+        try:
+            evidence = run(observe=metered)
+        except (RecordError, OutsideWriteError):
+            raise
+        except Exception as error:  # noqa: BLE001 (whatever it is, the other runs go on)
+            failure = str(error) if isinstance(error, NodeError) else f"{type(error).__name__}: {error}"
+            failure = with_place(failure, error)
+            return Attempt({}, warnings, printable(" ".join(failure.split()), 4000), traceback_of(error))
+    return Attempt(meter.cost(), warnings, evidence=evidence)

@@ -11,8 +11,8 @@ from typing import Any
 from flwr_robustcomp.component import Component
 from flwr_robustcomp.defence.stages import STAGES, names_in
 from flwr_robustcomp.filters import FILTERS
-from flwr_robustcomp.filters.length import FACTOR
-from flwr_robustcomp.strategies.flower.by_share import SHARE
+from flwr_robustcomp.filters.clipping import FACTOR
+from flwr_robustcomp.strategies.flower.builtin import SHARE
 from flwr_robustcomp.strategies.names import spelled_out
 from flwr_robustcomp.strategies.registry import STRATEGIES
 

@@ -1,4 +1,4 @@
-"""`Scenario`: the problem, nodes, attack, compressor and strategy of one simulated run."""
+"""`Scenario`: the problem, nodes, attack and settings of one simulated run."""
 
 from __future__ import annotations
 
@@ -29,15 +29,14 @@ from flwr_robustcomp.component import Component, flatten, one_line, unaliased, u
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.simulations.scenario.attack_names import ATTACK_ALIASES
 from flwr_robustcomp.simulations.scenario.baselines import as_in_an_app, expects_attackers, is_default
-from flwr_robustcomp.simulations.scenario.changes import changed
+from flwr_robustcomp.simulations.scenario.files import changed, located
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
-from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.strategies.names import spelled_out
 from flwr_robustcomp.strategies.registry import with_own_compressor
 
 __all__ = [
+    "ATTACK_ALIASES",
     "SHORTHAND",
     "RunConfig",
     "Scenario",
@@ -47,6 +46,23 @@ __all__ = [
     "names_the_default",
     "without_table",
 ]
+
+ATTACK_ALIASES: dict[str, tuple[str, ...]] = {
+    "backdoor": ("BadNets",),
+    "distributed-backdoor": ("DBA",),
+    "gaussian-noise": ("Gaussian",),
+    "inner-product": ("IPM", "FoE", "InnerProductManipulation"),
+    "little-is-enough": ("ALIE", "LIE", "ALittleIsEnough"),
+    "mimic": ("Mimic",),
+    "min-max": ("MinMax",),
+    "min-sum": ("MinSum",),
+    "neurotoxin": ("Neurotoxin",),
+    "poisoned-fl": ("PoisonedFL",),
+    "shifted-labels": ("LF", "LabelFlipping"),
+    "sign-flip": ("SF", "BF", "SignFlipping"),
+}
+"""What papers and other libraries call an attack. Capitals do not matter."""
+
 
 RunConfig = dict[str, str | int | float | bool]
 """Flower's run config: flat, with dots for nesting."""

@@ -1,4 +1,4 @@
-"""Building and validating a scenario's components: problem, compressor, client mods and strategy."""
+"""Building and validating a scenario's components: problem, mods, attack and strategy."""
 
 from __future__ import annotations
 
@@ -7,16 +7,19 @@ import functools
 import json
 import math
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
 import torch
 from flwr.app import ArrayRecord
 from flwr.clientapp.typing import Mod
+from flwr.serverapp.strategy import FedTrimmedAvg
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.metric_names import is_loss, main_metrics
+from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.clients import (
@@ -34,6 +37,7 @@ from flwr_robustcomp.clients import (
     LocalPrivacy,
     ModelReplacement,
     Neurotoxin,
+    Poison,
     Schedule,
     ShapedBackdoor,
     StaleModel,
@@ -42,7 +46,7 @@ from flwr_robustcomp.clients import (
 )
 from flwr_robustcomp.clients.attacks.labels import Backdoor
 from flwr_robustcomp.clients.update import Reply
-from flwr_robustcomp.component import Component, build, resolve
+from flwr_robustcomp.component import Component, build, parameters_of, resolve
 from flwr_robustcomp.compressors.packing.exact import can_fold_model
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, require
@@ -50,12 +54,12 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.settings import TABLE, Settings
 from flwr_robustcomp.simulations.attacks import ATTACKS, BoxedBackdoor, Collusion, PersistentSearch, Search
-from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
+from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, SizeClaim
+from flwr_robustcomp.simulations.attacks.base import AttackerData, Model
 from flwr_robustcomp.simulations.attacks.server_copy import ServerCopy
-from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
-from flwr_robustcomp.simulations.problems import PROBLEMS, Classification, Problem, hub, sources, tables
-from flwr_robustcomp.simulations.problems.base import RootedProblem, StampedProblem
-from flwr_robustcomp.simulations.scenario.attackers_expected import expected_by, in_own_words, is_told
+from flwr_robustcomp.simulations.problems import PROBLEMS, Classification, Problem, Relabel, hub, sources
+from flwr_robustcomp.simulations.problems import logistic_regression as tables
+from flwr_robustcomp.simulations.problems.base import RootedProblem, StampedProblem, true_labels
 from flwr_robustcomp.simulations.scenario.baselines import as_in_an_app, expects_attackers, runs_alone
 from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.scenario import SHORTHAND, RunConfig, Scenario
@@ -66,12 +70,17 @@ from flwr_robustcomp.strategies.registry import STRATEGIES, find_strategy, repor
 __all__ = [
     "SCENARIO_STRATEGIES",
     "Setup",
+    "attacker_data",
     "check_all",
     "check_components",
     "client_mods",
+    "expected_by",
     "forget_problems",
+    "in_own_words",
     "inner_mods",
+    "is_told",
     "knowledge_of",
+    "loss_of",
     "make_collusion",
     "make_problem",
     "make_strategy",
@@ -84,6 +93,54 @@ __all__ = [
     "too_small_a_trim",
     "too_small_to_fold",
 ]
+
+
+def _settings_of(strategy: Component) -> dict[str, Any]:
+    """Return the parameters of a strategy's class, with their given values or else their defaults."""
+    parameters = parameters_of(find_strategy("strategy", strategy.name))
+    return {parameter.name: strategy.params.get(parameter.name, parameter.default) for parameter in parameters}
+
+
+def _own_word(strategy: Component) -> str | None:
+    """Return the parameter that says how many attackers a rule expects; None if it has none."""
+    settings = _settings_of(strategy)
+    factory = find_strategy("strategy", strategy.name)
+    words = ["trim", "num_malicious_nodes"]
+    if isinstance(factory, type) and issubclass(factory, FedTrimmedAvg):
+        words.append("beta")
+    return next((word for word in words if word in settings), None)
+
+
+def is_told(strategy: Component) -> bool:
+    """Whether a strategy's settings say how many attackers to expect, in the words of its class."""
+    return _own_word(strategy) in strategy.params
+
+
+def in_own_words(strategy: Component, nodes: int, *, optional: bool) -> Component:
+    """Turn a strategy's ``trim`` into the parameters of its class. If it has none, an ``optional`` trim is left out."""
+    params = strategy.params
+    trim = params.pop("trim", None)
+    word = None if trim is None else _own_word(strategy)
+    if word == "trim" or (word is None and not optional):
+        return strategy
+    if word is not None:
+        require(is_number(trim) and trim >= 0, "strategy.trim", trim, 'a count, a fraction in [0, 0.5) or "byzantine+K"')
+        require(word not in params, f"strategy.{word}", params.get(word), "left out beside strategy.trim, which sets it")
+        count = trim_of(trim, nodes)
+        params[word] = (count + 0.25) / nodes if word == "beta" else count  # Flower rounds beta times the nodes down
+        if "num_nodes_to_select" in _settings_of(strategy):
+            params.setdefault("num_nodes_to_select", nodes - count)
+    return Component(name=strategy.name, **params)
+
+
+def expected_by(strategy: Component, nodes: int) -> tuple[str, int] | None:
+    """Return the setting that says how many of a round's nodes may attack, and that count; None for a rule without one."""
+    word = _own_word(strategy)
+    value = _settings_of(strategy).get(word or "")
+    if not isinstance(value, int | float):
+        return None
+    count = int(value * nodes) if word == "beta" else trim_of(value, nodes)
+    return f"strategy.{word} = {value:g}", count
 
 
 def privacy_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
@@ -586,3 +643,35 @@ def too_small_a_trim(scenario: Scenario) -> str | None:
     if strategy.name == "multi-krum" and "num_nodes_to_select" not in strategy.params:
         return 'strategy.num_nodes_to_select is 1 by default, which makes it Krum; set it, or trim = "byzantine"'
     return None
+
+
+_EXAMPLES = 1000
+
+
+def attacker_data(scenario: Scenario, problem: Problem, trigger: BackdoorTrigger | None) -> AttackerData:
+    """Return the attackers' loss and its gradient. With a ``trigger``, the gradient is that of the backdoor's training.
+
+    In a `Classification` they hold up to 1,000 training examples. Elsewhere they know the data of their own nodes, which give
+    the gradient, and judge a model by the problem's metric.
+    """
+    relabel: Relabel = true_labels if trigger is None else Poison(trigger, scenario.seed, 0)
+    if isinstance(problem, Classification):
+        return AttackerData.of_classifier(*problem.attackers_sample(_EXAMPLES, relabel), backdoor=trigger is not None)
+
+    def loss(model: Model) -> float:
+        return loss_of(problem.evaluate(model), problem.metric, problem.better)
+
+    def gradient(model: Model) -> Model:
+        by_node = [problem.gradient(partition, model, relabel) for partition in sorted(scenario.byzantine_partitions)]
+        return {name: functools.reduce(torch.add, (arrays[name] for arrays in by_node)) for name in by_node[0]}
+
+    return AttackerData(loss, gradient)
+
+
+def loss_of(metrics: Mapping[str, Any], metric: str, better: str) -> float:
+    """Return an evaluation's ``metric`` as a number to raise. A score changes in steps, so a loss beside it breaks ties."""
+    if better == "lower":
+        return float(metrics[metric])
+    signs = main_metrics(name for name, value in metrics.items() if is_loss(name) and isinstance(value, float))
+    losses = (-sign * metrics[name] for name, sign in signs.items())
+    return 1e-3 * math.asinh(next(losses, 0.0)) - float(metrics[metric])

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import pkgutil
+from collections import ChainMap
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Self
@@ -17,48 +19,64 @@ from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.construction import copied
-from flwr_robustcomp.defence.changes import StageChanges
-from flwr_robustcomp.defence.checks import check_filters, checked_seed
 from flwr_robustcomp.defence.choice import StageChoice
-from flwr_robustcomp.defence.default import Chain, default_defence
-from flwr_robustcomp.defence.log import log_new
-from flwr_robustcomp.defence.result import Correction, States
-from flwr_robustcomp.defence.root.trusted_root import checked_root
-from flwr_robustcomp.defence.stage import SteppedModel
+from flwr_robustcomp.defence.default import STAGES, Chain, StageChanges, default_defence
+from flwr_robustcomp.defence.filter_chain import check_filters, checked_seed
+from flwr_robustcomp.defence.measurements import log_new
+from flwr_robustcomp.defence.round import Conditions, Outcome, Round, SkippedRound
+from flwr_robustcomp.defence.stage import Correction, Stage, States, SteppedModel
 from flwr_robustcomp.defence.stages.catch_up import CatchUp
+from flwr_robustcomp.defence.sums import as_dense, new_buffers
 from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.filters import FILTERS, Filter
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.migrations.aggregator import upgraded_pickle_state, upgraded_state_dict
-from flwr_robustcomp.strategies.aggregator.form import Form
-from flwr_robustcomp.strategies.aggregator.parts import describe, rebuild
-from flwr_robustcomp.strategies.aggregator.screening import (
+from flwr_robustcomp.strategies.aggregator.inputs import (
+    WATCHED_ROUNDS,
+    Form,
     Inputs,
     UpdateReader,
+    are_near,
     checked_nodes,
     checked_shapes,
     common_form,
     listed,
+    look_like_models,
     one_for_each,
     plain,
     read_inputs,
-)
-from flwr_robustcomp.strategies.aggregator.whole_models import (
-    WATCHED_ROUNDS,
-    are_near,
-    look_like_models,
     sample_of,
     within_both_bounds,
 )
-from flwr_robustcomp.strategies.core.next_model import as_dense, new_buffers
-from flwr_robustcomp.strategies.core.round import Conditions, Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence_records import load_defence, save_defence
 from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.root import checked_root
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.plain import from_plain, to_plain
 
-__all__ = ["Aggregator"]
+__all__ = ["Aggregator", "describe", "rebuild"]
+
+_CLASSES = ChainMap[str, Any](FILTERS, STAGES)
+
+
+def describe(part: Any) -> Any:
+    """Return the name and parameters of a built-in filter or stage. Anything else, such as the user's own, stays as it is."""
+    if not isinstance(part, Filter | Stage) or _CLASSES.get(part.name) is not type(part):
+        return part
+    parameters = {field.name: describe(getattr(part, field.name)) for field in dataclasses.fields(part)}
+    return {"name": part.name, "parameters": parameters}
+
+
+def rebuild(described: Any) -> Any:
+    """Return the part that `describe` was given."""
+    if not isinstance(described, Mapping):
+        return described
+    name = described["name"]
+    require(name in _CLASSES, "a name in the state dict", name, "that of a filter or a stage")
+    return _CLASSES[name](**{key: rebuild(value) for key, value in described["parameters"].items()})
+
 
 Vector = Tensor | npt.NDArray[Any]
 Arrays = Vector | Sequence[Vector] | Mapping[str, Vector]

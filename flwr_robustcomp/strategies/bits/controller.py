@@ -30,7 +30,7 @@ from flwr_robustcomp.compressors.coding.values import as_tensor
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.exact import can_fold_model
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.defence.log import listed
+from flwr_robustcomp.defence.measurements import listed
 from flwr_robustcomp.defence.update import common_to_most
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.bits.statistics import ArrayStatistics, Trace, Uncompared, UpdateStatistics

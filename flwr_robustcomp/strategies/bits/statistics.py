@@ -21,9 +21,9 @@ from flwr_robustcomp.compressors.arraywise.folding import LIFETIME, MOST_FOLDS, 
 from flwr_robustcomp.compressors.arraywise.form import Coded
 from flwr_robustcomp.compressors.by_array import PackedArrays
 from flwr_robustcomp.compressors.coding.masks import Doubles
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.defence.verdicts import Reason
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import UNAVAILABLE
 

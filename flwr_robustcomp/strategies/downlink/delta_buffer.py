@@ -31,7 +31,6 @@ from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.arraywise.folding import sampled_places
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view, distance
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.exact import (
     Fragility,
     fragility,
@@ -44,6 +43,7 @@ from flwr_robustcomp.compressors.packing.exact import (
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.kernels.library import each_array
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.strategies.state import Arrays, Fields
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.downlink.records import (

@@ -21,9 +21,9 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.packing.exact import is_small_model
-from flwr_robustcomp.defence.log import listed
+from flwr_robustcomp.defence.measurements import listed
 from flwr_robustcomp.errors import NodeError, WorkerError, printable, require
-from flwr_robustcomp.strategies.bits.byte_count import Bytes, of_records
+from flwr_robustcomp.strategies.bits.savings import Bytes, of_records
 from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer
 from flwr_robustcomp.strategies.downlink.forms import Handler, ModelForms, Nodes
 from flwr_robustcomp.strategies.replies.checks import sender

@@ -1,4 +1,4 @@
-"""Introspection and validation of Flower's built-in strategies and wrappers."""
+"""Introspection and validation of Flower's built-in strategies, and its rules for a share of attackers."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import math
 import site
 import sys
 import sysconfig
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
-from flwr.app import ArrayRecord
+from flwr.app import ArrayRecord, Message, MetricRecord
 from flwr.serverapp.strategy import (
     Bulyan,
     FedAdagrad,
@@ -33,18 +33,21 @@ from flwr.serverapp.strategy import (
 from flwr_robustcomp._internal.lazy import is_instance
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.wire.flower import OldApiStrategy
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 __all__ = [
+    "BY_SHARE",
     "FLOWER_STRATEGIES",
     "KEYS",
     "MEANS",
     "NEED_CLIENTS",
     "RULES",
     "SAMPLING",
+    "SHARE",
     "TREES_REFUSED",
     "TREE_NAMES",
     "carried_by",
@@ -276,3 +279,49 @@ def is_of_the_app(definition: type | FunctionType) -> bool:
     """Whether a class or a function is the app's, and not that of an installed library."""
     module = sys.modules.get(definition.__module__)
     return is_user_code(definition) and (module is None or is_local(module))
+
+
+SHARE = 0.2
+"""The share of Byzantine nodes that an app's rule expects, unless it is told another."""
+
+
+class _ByShare(FedAvg):
+    """A base that counts the attackers anew in each round. Between rounds it expects one, which sets the fewest nodes."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.num_malicious_nodes = 1
+
+    def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        """Aggregate as Flower does, against as many attackers as the share and the replies allow."""
+        replies = list(replies)
+        most = max(1, (len(replies) - 3) // 4) if isinstance(self, Bulyan) else max(0, len(replies) - 1) // 2
+        self.num_malicious_nodes = min(trim_of(SHARE, len(replies)), most)
+        self._select(len(replies) - self.num_malicious_nodes)
+        try:
+            return super().aggregate_train(server_round, replies)
+        finally:
+            self.num_malicious_nodes = 1
+
+    def _select(self, honest: int) -> None:
+        """Take note of the number of honest replies."""
+
+
+class _SelectingTheHonest(_ByShare):
+    """A base for MultiKrum. Without ``num_nodes_to_select``, it averages as many updates as it expects honest ones."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._has_own_number = "num_nodes_to_select" in options
+
+    def _select(self, honest: int) -> None:
+        if not self._has_own_number:
+            self.num_nodes_to_select = honest
+
+
+BY_SHARE: dict[str, type[FedAvg]] = {
+    # Logs and checkpoints know a rule by the name of Flower's class.
+    name: type(FLOWER_STRATEGIES[name].__name__, (base, FLOWER_STRATEGIES[name]), {"__module__": __name__})
+    for name, base in (("bulyan", _ByShare), ("krum", _ByShare), ("multi-krum", _SelectingTheHonest))
+}
+"""These rules by their names in a run config."""

@@ -1,28 +1,28 @@
-"""`StrategyAdapter`, which runs the app's strategy inside a `Server` and keeps faulty client replies from crashing the run."""
+"""`StrategyAdapter`, which runs the app's strategy inside a `Server`, on a model in dtypes that NumPy has."""
 
 from __future__ import annotations
 
+import copy
 import functools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.construction import replaced
-from flwr_robustcomp.defence.log import listed
+from flwr_robustcomp.defence.measurements import listed
+from flwr_robustcomp.defence.round import SkippedRound
+from flwr_robustcomp.defence.sums import is_finite_model
 from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.errors import in_words, printable
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.core.next_model import is_finite_model
-from flwr_robustcomp.strategies.core.post_processing import NextModel
-from flwr_robustcomp.strategies.core.round import SkippedRound
 from flwr_robustcomp.strategies.flower.builtin import (
     flower_class,
     is_finite_state,
@@ -31,24 +31,116 @@ from flwr_robustcomp.strategies.flower.builtin import (
     layers_of,
     sampling_of,
 )
-from flwr_robustcomp.strategies.flower.dense_replies import attachments_of
+from flwr_robustcomp.strategies.flower.dense_replies import attachments_of, refuse_updates, warn_of_updates
 from flwr_robustcomp.strategies.flower.guards import FLOWERS_MEAN, Guard, check_leniently, conform, fill_in_numbers, incomplete
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_names_of
 from flwr_robustcomp.strategies.flower.private import is_private, leave_out
-from flwr_robustcomp.strategies.flower.reply_advice import refuse_updates, warn_of_updates
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
-from flwr_robustcomp.strategies.hosting.widening import in_common_dtypes, narrowed, widened
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
+from flwr_robustcomp.strategies.post_processing import NextModel, in_dtype_of
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
+from flwr_robustcomp.strategies.replies.receiver import models_in
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
-from flwr_robustcomp.wire.flower import LOG, means, private_copy, with_content
-from flwr_robustcomp.wire.flower.means import CHECK, has_check
+from flwr_robustcomp.wire.flower import LOG, private_copy, with_content
+from flwr_robustcomp.wire.flower import strategies as means
+from flwr_robustcomp.wire.flower.strategies import CHECK, has_check
+from flwr_robustcomp.wire.npy import record_of
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
 
-__all__ = ["NO_RESULT", "Aggregate", "Combined", "StrategyAdapter", "attributes_of"]
+__all__ = ["NO_RESULT", "Aggregate", "Combined", "StrategyAdapter", "attributes_of", "in_common_dtypes", "narrowed", "widened"]
+
+
+class _Widened(wire.LazyArray):
+    """A bfloat16 Array, ``narrow``, that becomes float32 each time it is read."""
+
+    def __init__(self, narrow: Array) -> None:
+        tensor = wire.view_dense(narrow)
+        super().__init__(tensor, tensor.float)
+        self.narrow = narrow
+
+    def __deepcopy__(self, memo: dict[int, object]) -> _Widened:
+        """Stay lazy: the bytes are immutable."""
+        return copy.copy(self)
+
+
+def widened(model: ArrayRecord) -> ArrayRecord:
+    """Return a model whose bfloat16 arrays read as float32; the same record if it has none. No array is converted yet."""
+    wide = {name: _Widened(array) for name, array in _bfloat16_arrays(model).items()}
+    if not wide:
+        return model
+    return record_of({**model, **wide}.items())
+
+
+def narrowed(messages: Iterable[Message], model: ArrayRecord, key: str) -> list[Message]:
+    """Undo `widened` in the messages that a strategy has made of ``model``, and leave the strategy's own records as they are.
+
+    A node's model, or each that it may choose, gets bfloat16 in the arrays that have it in ``model``.
+    In further records, only the copies of widened arrays do. Records and contents that were shared stay shared.
+    """
+    given = list(messages)
+    if not _bfloat16_arrays(model):
+        return given
+    records: dict[tuple[int, bool], ArrayRecord] = {}
+    contents: dict[int, RecordDict] = {}
+    for message in given:
+        if id(message.content) in contents:
+            continue
+        content = RecordDict(dict(message.content))
+        models = models_in(message, key)
+        for name, record in message.content.array_records.items():
+            is_model = any(record is each for each in models)
+            if (id(record), is_model) not in records:
+                records[id(record), is_model] = _narrowed_record(record, model if is_model else {})
+            content[name] = records[id(record), is_model]
+        contents[id(message.content)] = content
+    return [with_content(message, contents[id(message.content)]) for message in given]
+
+
+def in_common_dtypes(messages: Sequence[Message], model: ArrayRecord, key: str) -> list[Message]:
+    """If the nodes get different models, give these the dtypes of ``model``. Flower's mean turns a counter into a float."""
+    sent = {id(record): record for message in messages for record in models_in(message, key)}
+    if len(sent) < 2:
+        return list(messages)
+    converted = {identity: _in_dtypes_of(model, record) for identity, record in sent.items()}
+    if all(converted[identity] is record for identity, record in sent.items()):
+        return list(messages)
+    contents = ({name: converted.get(id(record), record) for name, record in message.content.items()} for message in messages)
+    return [with_content(message, RecordDict(content)) for message, content in zip(messages, contents, strict=True)]
+
+
+def _in_dtypes_of(model: ArrayRecord, record: ArrayRecord) -> ArrayRecord:
+    widened_arrays = [
+        name
+        for name, array in record.items()
+        if name in model and array.dtype != model[name].dtype and array.dtype in ("float32", "float64")
+    ]
+    if not widened_arrays:
+        return record
+    arrays = {name: in_dtype_of(wire.view_dense(model[name]), wire.view_dense(record[name])) for name in widened_arrays}
+    return record_of({**record, **wire.to_arrays(arrays)}.items())
+
+
+def _bfloat16_arrays(model: ArrayRecord) -> dict[str, Array]:
+    return {name: array for name, array in model.items() if array.dtype == "bfloat16"}
+
+
+def _narrowed_record(record: ArrayRecord, originals: Mapping[str, Array]) -> ArrayRecord:
+    return record_of((name, _narrowed_array(array, originals.get(name))) for name, array in record.items())
+
+
+def _narrowed_array(array: Array, original: Array | None) -> Array:
+    """Round an array as its ``original`` is. If they are then equal, return that: the downlink knows it by its identity."""
+    if isinstance(array, _Widened):
+        return array.narrow
+    if original is None:
+        return array
+    if original.dtype == "bfloat16" and array.dtype in ("float32", "float64"):
+        array = wire.to_array(wire.view_dense(array).bfloat16())
+    return original if array == original else array
+
 
 Aggregate = tuple[ArrayRecord | None, Any]
 """The return value of a strategy's ``aggregate_train``: arrays and metrics."""
@@ -234,7 +326,7 @@ class StrategyAdapter:
         if warn and not self.differences and (self.wrapper or self.has_own_code):
             warn_of_updates(validated.accepted, expected, self.wrapper)
         if trim and self.has_own_code and not self.private and expected.has_model:
-            from flwr_robustcomp.strategies.hosting.without_model import reject_spoilt  # noqa: PLC0415 - likewise
+            from flwr_robustcomp.strategies.hosting.dense_aggregation import reject_spoilt  # noqa: PLC0415 - likewise
             from flwr_robustcomp.strategies.replies.attachments import clip_further_arrays  # noqa: PLC0415 - for own code
 
             contents = [private_copy(update.message.content) for update in validated.accepted]

@@ -8,6 +8,7 @@ import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from torch import Tensor
@@ -15,15 +16,9 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS
 from flwr_robustcomp.defence.update import Update
-from flwr_robustcomp.strategies.flower.consensus import Consensus
-from flwr_robustcomp.strategies.flower.dense_replies import (
-    contents_as_sent,
-    error_replies,
-    model_key,
-    reply_content,
-)
-from flwr_robustcomp.strategies.flower.optimisers import Pin
+from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent, error_replies, model_key, reply_content
 from flwr_robustcomp.strategies.flower.private import NORM_BIT
+from flwr_robustcomp.strategies.flower.stateful import Pin
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.replies.attachments import Outlier
 from flwr_robustcomp.strategies.replies.checks import RESERVED
@@ -31,7 +26,51 @@ from flwr_robustcomp.strategies.replies.metrics import medians
 from flwr_robustcomp.wire.flower import private_copy, reply_to, with_content
 from flwr_robustcomp.wire.npy import record_of
 
-__all__ = ["DecodedReplies"]
+__all__ = ["Consensus", "DecodedReplies"]
+
+
+class Consensus:
+    """Tracks the entries of one array that have had the same value in all replies so far, if given ``among`` a mask.
+
+    Examples
+    --------
+    >>> import torch
+    >>> consensus = Consensus(torch.tensor([1.0, 1.0, 1.0]))
+    >>> consensus.add(torch.tensor([1.0, 1.0, 3.0]))
+    >>> consensus.restored(torch.tensor([1.0000001, 0.5, 2.0]), tolerance=1e-6).tolist()
+    [1.0, 0.5, 2.0]
+    """
+
+    def __init__(self, first: Tensor, among: Tensor | None = None) -> None:
+        self._values: Tensor | None = first  # None once no entry is left
+        self._agreed = np.ones(first.shape, np.bool_) if among is None else among.numpy()
+
+    def add(self, array: Tensor) -> None:
+        """Take another reply's array into account."""
+        if self._values is not None:
+            self._agreed &= array.shape == self._values.shape and array.numpy() == self._values.numpy()
+            self._values = self._values if self._agreed.any() else None
+
+    def restored(self, combined: Tensor, tolerance: float) -> Tensor:
+        """Return ``combined`` with the agreed value in each entry that is within a relative ``tolerance`` of it."""
+        if self._values is None or combined.shape != self._values.shape:
+            return combined
+        values = self._values.numpy()
+        result = (combined.float() if combined.dtype == torch.bfloat16 else combined).numpy()
+        close = self._agreed.copy()
+        with np.errstate(all="ignore"):
+            close[self._agreed] = _is_close(result[self._agreed], values[self._agreed], tolerance)
+            if result.dtype.kind == "f" and values.dtype.kind in "biu":  # float64 would round a large integer
+                result = np.rint(result).astype(values.dtype)
+        if close.any():
+            result = np.where(close, values, result)
+        return torch.from_numpy(np.asarray(result))
+
+
+def _is_close(means: np.ndarray, values: np.ndarray, tolerance: float) -> np.ndarray:
+    """Compare within a relative tolerance. This overwrites ``means``, which can have overflowed among the largest values."""
+    return np.asarray(np.isclose(np.nan_to_num(means, copy=False, nan=np.nan), values, rtol=tolerance, atol=0))
+
 
 FindPins = Callable[[Iterable[tuple[str, Tensor]]], Mapping[str, Pin]]
 """Gets some arrays of the model after the defence's step, and returns at least their pins, by array name."""

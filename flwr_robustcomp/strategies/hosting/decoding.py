@@ -13,16 +13,14 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.packing.layout import COMPLEX
+from flwr_robustcomp.defence.round import JoinedTerms, Outcome, SkippedRound, Terms, by_content, terms_of
+from flwr_robustcomp.defence.sums import PackedSum, SumByArray, agreed_ties, as_dense, finite_norm, stepped
 from flwr_robustcomp.defence.update import Update
-from flwr_robustcomp.strategies.core.draft import Draft
-from flwr_robustcomp.strategies.core.next_model import PackedSum, SumByArray, agreed_ties, as_dense, finite_norm, stepped
-from flwr_robustcomp.strategies.core.post_processing import NextModel, PostProcessor
-from flwr_robustcomp.strategies.core.round import Outcome, SkippedRound, by_content
-from flwr_robustcomp.strategies.core.terms import JoinedTerms, Terms, terms_of
-from flwr_robustcomp.strategies.core.zeros import Zeros
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
-from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import never_zero
+from flwr_robustcomp.strategies.flower.stateful import Pin
+from flwr_robustcomp.strategies.hosting.zeros import Zeros
+from flwr_robustcomp.strategies.post_processing import Draft, NextModel, PostProcessor
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.wire.npy import record_of
 

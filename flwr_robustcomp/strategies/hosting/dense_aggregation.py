@@ -1,4 +1,4 @@
-"""`DenseAggregation`: a round in which the app's strategy reads the replies, as an override or a robust rule does."""
+"""The rounds in which the app's strategy reads the replies: as dense models, or without any model."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from flwr.serverapp.strategy import QFedAvg
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.defence.sums import is_finite_model
+from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.core.next_model import is_finite_model
-from flwr_robustcomp.strategies.core.post_processing import NextModel
-from flwr_robustcomp.strategies.flower.builtin import (
-    flower_class,
-    is_optimiser,
-)
-from flwr_robustcomp.strategies.flower.dense_replies import for_numpy
+from flwr_robustcomp.strategies.flower.builtin import flower_class, is_optimiser
+from flwr_robustcomp.strategies.flower.dense_replies import error_replies, for_numpy
 from flwr_robustcomp.strategies.flower.guards import odd_ones
-from flwr_robustcomp.strategies.flower.optimisers import Pin, follow, hold
 from flwr_robustcomp.strategies.flower.private import is_clipped
+from flwr_robustcomp.strategies.flower.stateful import Pin, follow, hold
 from flwr_robustcomp.strategies.hosting import NO_RESULT, Combined, StrategyAdapter, attributes_of
+from flwr_robustcomp.strategies.hosting.adapter import widened
 from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
-from flwr_robustcomp.strategies.hosting.widening import widened
-from flwr_robustcomp.strategies.replies.attachments import Outlier, outliers
+from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.post_processing import NextModel
+from flwr_robustcomp.strategies.replies.attachments import Outlier, not_finite, outliers
+from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.wire.flower import LOG
-from flwr_robustcomp.wire.flower.uncollected import UNCOLLECTED
+from flwr_robustcomp.wire.flower.records import UNCOLLECTED
 
-__all__ = ["DenseAggregation"]
+__all__ = ["DenseAggregation", "pass_on", "reject_spoilt"]
 
 
 @dataclass(frozen=True)
@@ -190,3 +190,30 @@ class DenseAggregation:
             LOG.warning("\t> the defence is no mean of the updates, so each reply that %s gets holds their aggregate", name)
         if any(update.weight != defended.sizes[update.node_id] for update in defended.updates):
             LOG.info("\t> %s gets the defence's weights as example counts; a roster declares the true ones", name)
+
+
+def reject_spoilt(validated: ValidatedReplies, request: RoundRequest, trim: int) -> None:
+    """Reject such replies that are not finite, or that the strategy could take for one of the round's updates, in place."""
+    replies = validated.without_model if request.has_model else validated.accepted
+    contents = [update.message.content for update in replies]
+    reasons = {replies[i].node_id: "its numbers and arrays must be finite" for i in not_finite(contents, trim)}
+    model_keys = {update.key for update in validated.accepted}
+    for update in validated.without_model:
+        records = update.message.content.array_records
+        if any(key in model_keys or not request.model.keys().isdisjoint(record) for key, record in records.items()):
+            reasons[update.node_id] = "it was sent no model, so its records and arrays must have other names than the model's"
+    validated.reject(Reason.RECORDS, reasons)
+
+
+def pass_on(
+    adapter: StrategyAdapter, server_round: int, validated: ValidatedReplies, request: RoundRequest, policy: Policy, trim: int
+) -> Combined:
+    """Give the app's strategy a round of such replies, ``trim`` of them Byzantine."""
+    reject_spoilt(validated, request, trim)
+    shortfall = policy.shortfall(len(validated.accepted), validated.voters)
+    if shortfall is not None:
+        return Combined(skipped=shortfall, quorum=False)
+    replies = [*(update.message for update in validated.accepted), *error_replies(validated.rejected, request.requests)]
+    return adapter.attempt(
+        functools.partial(adapter.aggregate_without_model, server_round, replies), request, validated.accepted
+    )

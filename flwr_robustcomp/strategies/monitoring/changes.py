@@ -1,4 +1,4 @@
-"""`ChangeWatch`, which notes when a node's updates change, so that an alarm can tell a collapse's cause from its effects.
+"""The alarm's evidence: abnormal steps, changes in the nodes' updates, and the incident that they make.
 
 Once a model is spoilt, sound nodes look odd too. Only the first change was made on a good model, and so is the node's own.
 The thresholds are tuned on benchmarks/accuracy/rollbacks.py.
@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Collection, Mapping
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import pairwise
 from typing import Annotated, NamedTuple
 
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, PositiveFloat
 
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence, Move
+from flwr_robustcomp.strategies.report import RoundReport
 
-__all__ = ["RECENT", "Change", "ChangeWatch"]
+__all__ = ["RECENT", "Change", "ChangeWatch", "Incident", "StepWatch", "good_by_steps", "growing"]
 
 RECENT = 10
 """A change can explain trouble for so many rounds."""
@@ -134,3 +137,120 @@ class ChangeWatch(BaseModel):
     def may_have_spoilt(self, round_: int, nodes: Collection[int]) -> bool:
         """Whether others than these ``nodes`` changed shortly before a round."""
         return any(change.round_ < round_ and not change.is_within(nodes) for change in self.changes)
+
+
+class Incident(NamedTuple):
+    """A collapse. It has no ``suspects`` if the evidence is unclear, for example if it is ``widespread``."""
+
+    good_round: int
+    latest_round: int  # the last one with an alarm, or with a collapsed metric
+    suspects: tuple[int, ...] = ()
+    widespread: bool = False  # whether most nodes changed at once
+    newcomers: tuple[int, ...] = ()  # the nodes that joined when it began
+
+    @classmethod
+    def traced(cls, round_: int, good_round: int, changes: ChangeWatch, far_out: Collection[int] = ()) -> Incident:
+        """Return the incident of an alarm in a round. The replies of the nodes ``far_out`` have entered the model in it."""
+        recent = changes.since(good_round)
+        if far_out and all(change.round_ == round_ for change in recent):
+            return cls(round_ - 1, round_, tuple(sorted(far_out)))
+        if not recent:
+            return cls(good_round, round_)
+        first = recent[0]
+        rivals = [later for later in recent if later.nodes and later.pull > first.pull and not later.is_within(first.nodes)]
+        if rivals or not first.nodes:
+            return cls(min(good_round, first.round_ - 1), round_, widespread=not first.nodes)
+        if first.joined:
+            return cls(first.round_ - 1, round_, newcomers=first.nodes)
+        return cls(first.round_ - 1, round_, first.nodes)
+
+    def lasts(self, round_: int) -> bool:
+        """Whether a round is close enough to be a part of the incident."""
+        return 0 <= round_ - self.latest_round <= RECENT
+
+    def includes(self, later: Incident) -> bool:
+        """Whether a ``later`` alarm is of this incident. Without suspects, a good round in between ends it."""
+        return bool(self.suspects) or later.good_round <= self.latest_round
+
+    def in_words(self, listed: Callable[[Collection[int]], str]) -> str:
+        """Return the suspects and the last good round as sentences, without the last full stop."""
+        if self.suspects:
+            who = f"These nodes changed when the trouble began: {listed(self.suspects)}"
+        elif self.newcomers:
+            who = (
+                f"These nodes joined when the trouble began, with a bug or just other data: {listed(self.newcomers)}. "
+                "Check them, and add --without for those at fault when you go back"
+            )
+        elif self.widespread:
+            who = "Most nodes changed at once, so first look for a common cause, such as a new release or setting"
+        else:
+            who = "It is unclear which node is the cause, so first check the heaviest ones and the learning rate"
+        if self.good_round:
+            return f"{who}. The last good round is {self.good_round}"
+        return f"{who}. The last good model is the initial one"
+
+
+_REMEMBERED = 10
+_TIMES = 1000.0
+
+_DIVERGING = 1.25
+"""A model that diverges is spoilt before the alarm: no round counts as good since its steps began to grow by this factor."""
+
+
+class StepWatch:
+    """Detects abnormal model steps: zero, or at least 1,000 times the median norm of the last ten non-zero steps.
+
+    A huge update that passes the filters can freeze an adaptive optimiser or derail the model; no rejection count shows that.
+
+    Examples
+    --------
+    >>> watch = StepWatch()
+    >>> [watch.judge(norm) for norm in (1.0, 0.9, 5000.0, 0.0)]
+    [None, None, 'the step is 5e+03 long, the last ones 0.95 (median)', 'the step is zero: the model stays as it is']
+    """
+
+    def __init__(self, norms: Iterable[float] = (), gain: float = 1.0) -> None:
+        self.norms = deque(norms, maxlen=_REMEMBERED)
+        self.gain = gain  # the factor by which an optimiser has lengthened the latest step
+
+    @property
+    def longest(self) -> float | None:
+        """The largest norm among the model's last ten steps; None before the first."""
+        return max(self.norms, default=None)
+
+    def note_gain(self, norm: float, aggregate_norm: float | None) -> None:
+        """Keep the `gain` of a step. The norm of the aggregate is None if no optimiser has acted on it."""
+        self.gain = 1.0
+        if aggregate_norm and math.isfinite(norm / aggregate_norm):
+            self.gain = norm / aggregate_norm
+
+    def judge(self, norm: float) -> str | None:
+        """Record a step's norm; return a warning if it is abnormal, else None."""
+        if norm == 0:
+            return "the step is zero: the model stays as it is"
+        if self.norms:
+            usual = statistics.median(self.norms)
+        else:
+            usual = math.inf
+        self.norms.append(norm)
+        if norm >= _TIMES * usual:
+            return f"the step is {norm:.3g} long, the last ones {usual:.3g} (median)"
+        return None
+
+
+def growing(norms: Iterable[float]) -> int:
+    """Count the last steps that were each much longer than the one before."""
+    count = 0
+    for later, earlier in pairwise(reversed(list(norms))):
+        if not later > _DIVERGING * earlier:
+            break
+        count += 1
+    return count
+
+
+def good_by_steps(report: RoundReport, norms: Iterable[float]) -> int:
+    """Return the last round before a reported one, and before the steps began to grow. ``norms`` include the reported step."""
+    earlier = list(norms)
+    if report.step:
+        earlier = earlier[:-1]
+    return max(0, report.round_ - 1 - growing(earlier))

@@ -2,36 +2,63 @@
 
 from __future__ import annotations
 
+import math
 import re
 import statistics
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from pydantic import BaseModel, Field
 
-from flwr_robustcomp.defence.log import ROOT, listed, node_label
-from flwr_robustcomp.defence.measurements import TRIGGER
+from flwr_robustcomp.defence.measurements import ROOT, TRIGGER, listed, node_label
 from flwr_robustcomp.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.finding import Finding, grouped, ranked, table
-from flwr_robustcomp.strategies.monitoring.advice import USE_DEFAULTS, Remedies
-from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
-from flwr_robustcomp.strategies.monitoring.drops import Drops, weigh_drops
-from flwr_robustcomp.strategies.monitoring.incident import Incident
-from flwr_robustcomp.strategies.monitoring.steps import good_by_steps
-from flwr_robustcomp.strategies.monitoring.symptom_tracker import SymptomTracker, times
+from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch, Incident, good_by_steps
+from flwr_robustcomp.strategies.monitoring.symptom_tracker import USE_DEFAULTS, Remedies, SymptomTracker, times
 from flwr_robustcomp.strategies.monitoring.symptoms import FAR_OUT, Evidence
 from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 
-__all__ = [
-    "NodeWatch",
-    "WayBack",
-    "common_fault",
-    "uncovered_warning",
-    "unlisted_warning",
-]
+__all__ = ["Drops", "NodeWatch", "WayBack", "common_fault", "uncovered_warning", "unlisted_warning", "weigh_drops"]
+
+Drops = tuple[frozenset[int], frozenset[int]]
+"""One round's node ids: (those whose updates the Byzantine filters kept, those whose updates they dropped)."""
+
+_SIGNIFICANCE = 0.05
+
+
+def weigh_drops(rounds: Collection[Drops]) -> tuple[set[int], bool]:
+    """Return (the nodes that filters dropped significantly more often than by chance, whether that test was conclusive).
+
+    Conclusive means that at least half of all drops hit nodes that took part in enough rounds to reach significance.
+
+    Let r be the share of replies that were dropped and n the number of nodes. A node that took part in k rounds and was dropped
+    in j of them stands out if n P(Binomial(k, r) >= j) < 0.05 (Bonferroni's bound).
+
+    Examples
+    --------
+    >>> nodes = frozenset(range(10))
+    >>> weigh_drops([(nodes - {3, t}, frozenset({3, t})) for t in range(10)])
+    ({3}, True)
+    """
+    replies = Counter(node for kept, out in rounds for node in kept | out)
+    drops = Counter(node for _, out in rounds for node in out)
+    if not drops:
+        return set(), False
+    drop_rate = drops.total() / replies.total()
+    level = _SIGNIFICANCE / len(replies)
+    outliers = {node for node in drops if _binomial_tail(drops[node], replies[node], drop_rate) < level}
+    testable_drops = sum(count for node, count in drops.items() if drop_rate ** replies[node] < level)
+    return outliers, 2 * testable_drops >= drops.total()
+
+
+def _binomial_tail(successes: int, trials: int, chance: float) -> float:
+    """Return P(Binomial(trials, chance) >= successes)."""
+    return sum(math.comb(trials, k) * chance**k * (1 - chance) ** (trials - k) for k in range(successes, trials + 1))
+
 
 WayBack = Callable[[int, Collection[int], bool], str | None]
 """Returns the command that goes back to a round without some nodes, if a checkpoint allows that. The flag marks an alarm's."""

@@ -11,14 +11,11 @@ from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp.defence.measurements import Measurements
+from flwr_robustcomp.defence.round import Round
 from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
-from flwr_robustcomp.strategies.monitoring.incident import Incident
-from flwr_robustcomp.strategies.monitoring.moves import measure_moves
-from flwr_robustcomp.strategies.monitoring.steps import StepWatch, good_by_steps, growing
-from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
+from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch, Incident, StepWatch, good_by_steps, growing
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence, measure_moves
 from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport, busiest_stage

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import fields
 
+from flwr_robustcomp.defence.budget import FEWEST_DEFENDED, federation_sizes
 from flwr_robustcomp.defence.chain import Defence
 from flwr_robustcomp.defence.choice import StageChoice
 from flwr_robustcomp.defence.default import in_running_order
-from flwr_robustcomp.defence.log import Notice
+from flwr_robustcomp.defence.filter_chain import Memory
+from flwr_robustcomp.defence.measurements import Notice
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.rules import Rule
-from flwr_robustcomp.filters.weights import weight_budget
+from flwr_robustcomp.filters.vectors import weight_budget
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, federation_sizes
-from flwr_robustcomp.strategies.core.memory import Memory
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["log_settings", "roster_warnings"]

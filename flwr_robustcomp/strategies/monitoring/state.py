@@ -7,11 +7,10 @@ from typing import Annotated, Self
 
 from pydantic import NonNegativeFloat
 
-from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
+from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch, StepWatch
 from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.monitoring.monitor import Monitor
-from flwr_robustcomp.strategies.monitoring.steps import StepWatch
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD, Count, Standing
 from flwr_robustcomp.strategies.progress.tracker import ProgressState

@@ -1,4 +1,4 @@
-"""The symptoms that one round shows of its nodes. `SymptomTracker` follows them over the rounds.
+"""The symptoms that one round shows of its nodes, and how far each update pulls the step.
 
 The thresholds are tuned on benchmarks/accuracy/findings.py.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -17,19 +17,19 @@ from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.defence.log import ROOT
-from flwr_robustcomp.defence.measurements import Measurements, Symptom
+from flwr_robustcomp.compressors.arraywise.folding import can_fold
+from flwr_robustcomp.defence.measurements import ROOT, Measurements, Symptom
+from flwr_robustcomp.defence.packed_updates import PackedUpdates, draw_blocks
+from flwr_robustcomp.defence.round import Round
 from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.filters.similarity import AGREEING
+from flwr_robustcomp.ops.folding import CountSketch
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK
+from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 
-__all__ = [
-    "FAR_OUT",
-    "HUGE_NORM",
-    "Evidence",
-    "Move",
-]
+__all__ = ["FAR_OUT", "HUGE_NORM", "Evidence", "Move", "measure_moves"]
 
 FAR_OUT = ("huge", "statistics")
 """The symptoms of which one reply can ruin the model."""
@@ -297,3 +297,46 @@ def _median(values: Iterable[float]) -> float:
     """Return the lower median, or 0 of no values."""
     ordered = sorted(values) or [0.0]
     return ordered[(len(ordered) - 1) // 2]
+
+
+_HEAVY = 1 / 4
+"""A direction takes decoding, so a node's is first sketched when it has more than this share of the step."""
+
+_SKETCHED = 1024
+"""A sketch has so many numbers, which give a cosine to about 0.03."""
+
+
+def measure_moves(
+    round_: Round, norms: Mapping[int, float], weights: Sequence[float], followed: Container[int]
+) -> dict[int, Move]:
+    """Return the moves by node id, with sketches for the heavy and the ``followed`` nodes. A dropped update has none."""
+    inflations = zip(round_.nodes, round_.inflations.tolist(), strict=True)
+    norms = {node: norms.get(node, 0.0) / inflation for node, inflation in inflations}
+    pulls = {node: weight * norms[node] for node, weight in zip(round_.nodes, weights, strict=True)}
+    pulls = {node: pull for node, pull in pulls.items() if 0 < pull < math.inf}
+    heavy_pull = _HEAVY * sum(pulls.values())
+    sketched = [node for node, pull in pulls.items() if pull > heavy_pull or node in followed]
+    sketches = _sketch_directions(round_, sketched) if sketched else {}
+    return {node: Move(norms[node], pull, sketches.get(node, ())) for node, pull in pulls.items()}
+
+
+@np.errstate(all="ignore")  # an update that overflows as it is decoded gets zeros
+def _sketch_directions(round_: Round, nodes: Sequence[int]) -> dict[int, tuple[int, ...]]:
+    """Return count sketches of some nodes' directions, in int8. All rounds sample and sketch a model's coordinates alike.
+
+    Folded coordinates change their meaning, so a run below one bit reads only the arrays that never fold.
+    """
+    layout = round_.layout
+    arrays = len(layout.shapes)
+    payloads = {update.node_id: update.payloads for update in round_.updates}
+    updates = PackedUpdates(layout, round_.spans, [payloads[node] for node in nodes], np.ones((len(nodes), arrays)))
+    never_folds = np.array([round_.packing.folds == 1 or not can_fold(shape) for shape in layout.shapes])
+    if not never_folds.any():
+        return {}
+    strata = draw_blocks(round_.folding.folded_shapes, never_folds, MAX_BLOCK, generator(0, "directions"), 1)
+    scales = [math.sqrt(stratum.weight) for stratum in strata for _ in stratum.ranges]
+    rows = np.hstack([scale * values for scale, values in zip(scales, updates.decoded(strata), strict=True)])
+    sketch = CountSketch(rows.shape[1], _SKETCHED, 0)
+    sketches = np.array([sketch(row) for row in rows])
+    levels = np.nan_to_num(127 * sketches / np.abs(sketches).max(axis=1, keepdims=True)).round().astype(np.int8)
+    return {node: tuple(row.tolist()) for node, row in zip(nodes, levels, strict=True)}

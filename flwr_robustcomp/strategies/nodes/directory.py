@@ -1,24 +1,128 @@
-"""`NodeDirectory`, which knows what the nodes are called, and which of them stay out of a run (`Exclusion`)."""
+"""The nodes' names and exclusions, and the sites whose state follows them to a new id.
+
+Flower draws an id from 64 random bits, so a number that equals one is that id. No part of the state, not even a user's stage,
+has to say where it keeps its ids.
+"""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import replace
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
 
-from flwr.app import Message
+import numpy as np
+from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr.serverapp import Grid
 
+from flwr_robustcomp._internal.node_ids import Replace, with_ids
 from flwr_robustcomp.construction import replaced
-from flwr_robustcomp.defence.log import listed, node_label
-from flwr_robustcomp.roster import Roster, load_roster
+from flwr_robustcomp.defence.measurements import listed, node_label
+from flwr_robustcomp.errors import ConfigurationError, printable
+from flwr_robustcomp.roster import Roster, load_roster, node_key
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
-from flwr_robustcomp.strategies.nodes.sites import KnownSites
 from flwr_robustcomp.strategies.report import labels_of
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.grids import aliases_on, is_simulated, partitions_on, resolved_on
 
-__all__ = ["Exclusion", "NodeDirectory"]
+__all__ = ["Exclusion", "KnownSites", "NodeDirectory", "renumbered"]
+
+_ACCOUNT = "@"
+_MOST_LISTED = 50
+
+
+@dataclass(frozen=True)
+class KnownSites:
+    """The nodes that a run has had, by id, in the order in which they came.
+
+    ``aliases`` has all that a node has had: its partition, its key's fingerprint, and its ``@account/name``. Sites can share
+    the last, but no fingerprint or partition. ``names`` are those of the roster.
+    """
+
+    aliases: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
+    names: Mapping[int, str] = field(default_factory=dict)
+
+    def joined_by(self, nodes: Collection[int], aliases: Mapping[int, Sequence[str]]) -> KnownSites:
+        """Return the sites with these nodes and their present aliases; the same object if it has them all."""
+        joined = {node: tuple(dict.fromkeys([*self.aliases.get(node, ()), *aliases.get(node, ())])) for node in nodes}
+        if joined.items() <= self.aliases.items():
+            return self
+        return KnownSites({**self.aliases, **joined}, self.names)
+
+    @functools.cached_property
+    def _bearers(self) -> dict[str, list[int]]:
+        bearers = defaultdict(list)
+        for node, aliases in self.aliases.items():
+            for alias in aliases:
+                bearers[alias].append(node)
+        return dict(bearers)
+
+    def key_of(self, node: int) -> int | str:
+        """Return the fingerprint or partition that stands for a node's site; its id if it has neither."""
+        return next((alias for alias in self.aliases.get(node, ()) if not alias.startswith(_ACCOUNT)), node)
+
+    def ids_of(self, node: int) -> list[int]:
+        """Return all ids that a node's site has had, in order."""
+        key = self.key_of(node)
+        return self._bearers[key] if isinstance(key, str) else [node]
+
+    def matching(self, key: int | str) -> frozenset[int]:
+        """Return all ids of the sites that have ever had a key."""
+        bearers = [key] if isinstance(key, int) else self._bearers.get(key, [])
+        return frozenset(node for bearer in bearers for node in self.ids_of(bearer))
+
+    def new_ids(self, connected: Collection[int]) -> dict[int, int]:
+        """Return the ``connected`` id of each site that has had others, by each of those."""
+        return {former: node for node in connected for former in self.ids_of(node) if former not in connected}
+
+    def label(self, key: int | str) -> str:
+        """Return the roster's name of the sites that have a key, or else the key."""
+        names = {self.names[node] for node in self.matching(key) if node in self.names}
+        return printable(" and ".join(sorted(names)) or str(key))
+
+    def word_for(self, node: int) -> str:
+        """Return what a command calls a node's site: its name if that finds no other, or else its partition or id."""
+        name = self.names.get(node, "")
+        if name.isprintable() and not _is_key(name) and self._keys_named(name) == [self.key_of(node)]:
+            return name
+        key = self.key_of(node)
+        return str(node if str(key).startswith("SHA256:") else key)
+
+    def find(self, word: int | str, field: str) -> int | str:
+        """Return the key that a user's word stands for; `ConfigurationError` about ``field`` if no site, or several, has it.
+
+        The word is a key of a roster, or a name in it. If no node is known yet, any key passes.
+        """
+        if _is_key(word):
+            key = node_key(word)
+            if not self.aliases or key in self.aliases or key in self._bearers:
+                return key
+        keys = self._keys_named(str(word))
+        if len(keys) > 1:
+            ids = ", ".join(str(max(self.matching(key), key=list(self.aliases).index)) for key in keys)
+            raise ConfigurationError(f"{field} must name one site, got {word!r}, the name of the nodes {ids}: give an id")
+        if not keys and not self.aliases:
+            return node_key(word, field)
+        if not keys:
+            sites = [" = ".join(map(printable, self._words(node))) for node in sorted(self.aliases)]
+            raise ConfigurationError(f"{field} must be a node of this run ({listed(sites, _MOST_LISTED)}), got {str(word)!r}")
+        return keys[0]
+
+    def _keys_named(self, name: str) -> list[int | str]:
+        return list(dict.fromkeys(self.key_of(node) for node, its_name in self.names.items() if its_name == name))
+
+    def _words(self, node: int) -> list[str]:
+        return [*filter(None, [self.names.get(node)]), str(node), *self.aliases[node]]
+
+
+def _is_key(word: int | str) -> bool:
+    try:
+        node_key(word)
+    except ConfigurationError:
+        return False
+    return True
+
 
 _UNIDENTIFIED = (
     "Nodes %s get no messages, because the Grid does not give their names or keys, and they may be left out under those. "
@@ -192,3 +296,39 @@ class Exclusion:
 def _kind(alias: str) -> str:
     """Return the character that tells a name, a fingerprint and a partition apart."""
     return alias[0]
+
+
+def renumbered(state: RecordDict, new_ids: Mapping[int, int]) -> RecordDict:
+    """Return the ``state`` with each former id replaced. ``new_ids`` has a site's former ids in the order in which it had them.
+
+    A record that already knows a site under its new id keeps that entry. Otherwise the entry of the latest former id moves.
+    """
+    return RecordDict({name: _renumbered(record, new_ids) for name, record in state.items()})
+
+
+def _renumbered(record: Any, new_ids: Mapping[int, int]) -> Any:
+    found: set[int] = set()
+
+    def note(node: int) -> int:
+        found.add(node)
+        return node
+
+    _with_ids(record, note)
+    latest = {new: former for former, new in new_ids.items() if former in found and new not in found}
+    moved = {former: new for new, former in latest.items()}
+    return _with_ids(record, lambda node: moved.get(node, node)) if moved else record
+
+
+def _with_ids(record: Any, replace: Replace) -> Any:
+    if isinstance(record, ArrayRecord):
+        return ArrayRecord({with_ids(name, replace): _array_with_ids(array, replace) for name, array in record.items()})
+    return type(record)(with_ids(dict(record), replace))
+
+
+def _array_with_ids(array: Array, replace: Replace) -> Array:
+    """Replace the ids in an array of uint64, or in one with the eight bytes of an id in each row."""
+    if array.dtype != "uint64" and (array.dtype, tuple(array.shape[1:])) != ("uint8", (8,)):
+        return array
+    stored = array.numpy()
+    ids = stored.reshape(-1).view("<u8").tolist()
+    return Array(np.array(with_ids(ids, replace), "<u8").view(stored.dtype).reshape(stored.shape))

@@ -10,7 +10,7 @@ from typing import Annotated
 from flwr.app import MetricRecord
 from pydantic import ConfigDict, Field, with_config
 
-from flwr_robustcomp.defence.log import node_label
+from flwr_robustcomp.defence.measurements import node_label
 from flwr_robustcomp.defence.verdicts import NO_GARBAGE, Reason, Rejection
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.report import STRANGERS

@@ -9,7 +9,7 @@ from flwr.app import ConfigRecord, Message
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.version import __version__
-from flwr_robustcomp.defence.log import listed, node_label
+from flwr_robustcomp.defence.measurements import listed, node_label
 from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.wire.flower import LOG

@@ -1,4 +1,4 @@
-"""Node sampling: quarantined nodes are hidden, and a run with too few nodes does not start."""
+"""The nodes of a round: their sample, their least number, and the trainings that they have taken part in."""
 
 from __future__ import annotations
 
@@ -8,21 +8,22 @@ import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
-from flwr.app import ConfigRecord, Message
+from flwr.app import ArrayRecord, ConfigRecord, Message
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp.compressors.packing import RARELY_SAMPLED
-from flwr_robustcomp.defence.log import listed
+from flwr_robustcomp.defence.measurements import listed
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.strategies.nodes.directory import Exclusion, NodeDirectory
 from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.replies.receiver import same_model
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.outages import RESTART_TIME
 from flwr_robustcomp.wire.flower import LOG
-from flwr_robustcomp.wire.flower.grids import PassingGrid, has_superlink
+from flwr_robustcomp.wire.flower.grids import PassingGrid, grids_in, has_superlink
 
 __all__ = [
     "MinimumNodes",
@@ -30,11 +31,13 @@ __all__ = [
     "Sampler",
     "Sampling",
     "SamplingView",
+    "Training",
     "ask_enough",
     "ask_remaining",
     "gather_nodes",
     "mark_rare_sampling",
     "sample_size",
+    "training_on",
 ]
 
 _RARE = 0.25
@@ -364,3 +367,30 @@ def _refusal(need: MinimumNodes, why: str, needs: Sequence[MinimumNodes], asked:
     else:
         least = "a node"
     return f"{need.subject} needs {least} per round, {asked} of {connected} were sampled ({options}): {', or '.join(advice)}"
+
+
+@dataclass
+class Training:
+    """The number and latest model of the current training run on a Grid."""
+
+    number: int = 0
+    model: ArrayRecord | None = None
+    resumed: bool = False
+    """Whether the first round on this Grid was later than round 1, as after a checkpoint. If so, nodes keep their state."""
+    branch: str = ""
+    """The checkpoint's latest rollback, if any. Nodes drop the state that they have from another branch."""
+
+    def enter_round(self, server_round: int, model: ArrayRecord) -> None:
+        """Record a round. Round 1 starts a new run if ``model`` is not the last round's."""
+        if server_round > 1 and self.model is None:
+            self.resumed = True
+        if server_round == 1 and self.model is not None and not same_model(model, self.model):
+            self.number += 1
+        self.model = model
+
+
+def training_on(grid: Grid) -> Training:
+    """Return the tracker of a Grid's training runs. It is stored on the unwrapped Grid, so successive strategies share it."""
+    attributes = getattr(grids_in(grid)[-1], "__dict__", {})
+    training: Training = attributes.setdefault("_robustcomp_training", Training())
+    return training

@@ -24,7 +24,7 @@ from flwr_robustcomp.wire.flower import (
 )
 from flwr_robustcomp.wire.flower.callers import callers
 from flwr_robustcomp.wire.npy import stored_bytes
-from flwr_robustcomp.wire.protocol.old_api_records import (
+from flwr_robustcomp.wire.old_api_records import (
     EXACT_METRIC,
     NORM_METRIC,
     SECAGG_REFUSED,

@@ -1,18 +1,21 @@
-"""`OldStrategy`, the one adapter from Flower's old API to the strategies of this package."""
+"""`OldStrategy`, the one adapter from Flower's old API to this package's server, and its preset `DecompressedFit`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Self, cast
+from typing import Any, Literal, Self, cast
 
 from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp._internal.one_slot import OneSlot
+from flwr_robustcomp.compressors import Choice, Compressor
+from flwr_robustcomp.compressors.packing import Granularity, Packing
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.old_api.protected_fit import OldAdapter, OldCall
+from flwr_robustcomp.strategies.decompressed import NoDefence, Undefended, are_updates
+from flwr_robustcomp.strategies.old_api.adapter import OldAdapter, OldCall
 from flwr_robustcomp.strategies.old_api.replies import (
     AvailableClients,
     evaluations,
@@ -23,7 +26,9 @@ from flwr_robustcomp.strategies.old_api.replies import (
     scalars_of,
     trained,
 )
+from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.protected import Facade, server_of
+from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.downlink.records import HEADER
@@ -43,7 +48,7 @@ from flwr_robustcomp.wire.flower import (
 from flwr_robustcomp.wire.flower.callers import old_servers_rounds
 from flwr_robustcomp.wire.offer import RESEARCH_RECORD
 
-__all__ = ["OldStrategy"]
+__all__ = ["DecompressedFit", "OldStrategy"]
 
 ConfigFn = Callable[[int], dict[str, Scalar]]
 EvaluateFn = Callable[[int, list[Any], dict[str, Scalar]], tuple[float, dict[str, Scalar]] | None]
@@ -336,3 +341,63 @@ def _check_arrivals(arrivals: Arrivals) -> None:
         value = getattr(arrivals, name)
         allowed = "left out with the old API, where ServerConfig(round_timeout=...) ends a round"
         require(value in (None, getattr(Arrivals, name)), f"arrivals.{name}", value, allowed)
+
+
+class DecompressedFit(Undefended, OldStrategy):
+    """Screen and decompress replies for any strategy of ``flwr.server.strategy``; the old API's `Decompressed`.
+
+    For each valid reply, the inner strategy gets an ordinary ``FitRes``: the global model minus ``step_size`` times the
+    client's decompressed update.
+
+    Parameters
+    ----------
+    strategy : flwr.server.strategy.Strategy
+        FedAvg, FedProx, FedMedian, FedAdam, a wrapper for differential privacy, or a class of your own.
+    compressor, granularity, uncompressed, step_size, on_round, policy, reply
+        As for `Decompressed`. The old API names arrays ``"0"``, ``"1"``, ...; batch statistics are recognised.
+
+    Attributes
+    ----------
+    reports, ledger
+        As for `Decompressed`.
+
+    Raises
+    ------
+    ConfigurationError
+        At construction for a bad parameter; in the first round under secure aggregation.
+
+    Notes
+    -----
+    The inner strategy sees rejected replies as failures, so with ``accept_failures=False`` they leave the model unchanged. A
+    missing metric does not end the run. FedAvg still weights by reported example counts. Other attributes are forwarded.
+
+    Examples
+    --------
+    >>> from flwr.server.strategy import FedAvg
+    >>> from flwr_robustcomp import DecompressedFit, Drive
+    >>> strategy = DecompressedFit(FedAvg(fraction_fit=0.5), compressor=Drive())
+    >>> strategy.fraction_fit
+    0.5
+    """
+
+    def __init__(
+        self,
+        strategy: OldApiStrategy,
+        *,
+        compressor: Compressor | Choice | Packing,
+        step_size: float = 1.0,
+        granularity: Granularity | None = None,
+        uncompressed: Sequence[str] | None = None,
+        on_round: Callable[[RoundReport], None] | None = None,
+        policy: Policy | None = None,
+        reply: Literal["weights", "update"] = "weights",
+    ) -> None:
+        require(
+            isinstance(strategy, OldApiStrategy),
+            "strategy",
+            strategy,
+            "one of flwr.server.strategy (Decompressed is for those of flwr.serverapp.strategy)",
+        )
+        packing = Packing.of(compressor, granularity, uncompressed)
+        defence = NoDefence(compressor=packing, step_size=step_size, on_round=on_round, policy=policy)
+        self._wrap(OldAdapter(strategy, defence.ledger, wrapper="DecompressedFit", differences=are_updates(reply)), defence)

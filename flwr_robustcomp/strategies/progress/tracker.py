@@ -15,10 +15,8 @@ from flwr_robustcomp._internal.metric_names import main_metrics, numbers_in, sig
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.strategies.failure import Run
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.progress.best import BestModel
-from flwr_robustcomp.strategies.progress.falls import Curve
-from flwr_robustcomp.strategies.progress.good import GoodModel
-from flwr_robustcomp.strategies.progress.node_curves import NodeCurves
+from flwr_robustcomp.strategies.progress.best import BestModel, GoodModel
+from flwr_robustcomp.strategies.progress.curves import Curve, NodeCurves
 from flwr_robustcomp.strategies.state import Arrays, Json
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.callers import local_of, rounds_of_starts

@@ -18,8 +18,8 @@ import torch
 from flwr.app import Array, ArrayRecord, RecordDict
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import WireError, printable
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.strategies.replies.checks import RESERVED, are_finite
 from flwr_robustcomp.wire.npy import record_of
 

@@ -8,7 +8,7 @@ from logging import INFO, WARNING
 
 from flwr.app import Message, MetricRecord
 
-from flwr_robustcomp.defence.log import node_label
+from flwr_robustcomp.defence.measurements import node_label
 from flwr_robustcomp.defence.update import Metrics
 from flwr_robustcomp.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.strategies.policy import Policy

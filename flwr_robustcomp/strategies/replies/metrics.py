@@ -28,7 +28,7 @@ from flwr.app import MetricRecord, RecordDict
 from numpy.typing import NDArray
 
 from flwr_robustcomp._internal.metric_names import is_loss, sign_of
-from flwr_robustcomp.defence.log import listed, node_label
+from flwr_robustcomp.defence.measurements import listed, node_label
 from flwr_robustcomp.defence.update import Metrics
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.roster import Roster, Site

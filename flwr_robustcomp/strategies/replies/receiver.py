@@ -20,14 +20,14 @@ from flwr_robustcomp import kernels, wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import as_numpy
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.exact import is_replaced, is_small_model
 from flwr_robustcomp.compressors.packing.layout import INTEGERS, Layout
 from flwr_robustcomp.compressors.packing.padding import PADDING_MARGIN, Padding, padded_entries
-from flwr_robustcomp.defence.log import listed, node_label
+from flwr_robustcomp.defence.measurements import listed, node_label
 from flwr_robustcomp.defence.update import Group, Update
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies, validate
 from flwr_robustcomp.strategies.round_plan import RoundPlan
@@ -353,7 +353,7 @@ class UpdateReceiver:
     def choose(self, validated: ValidatedReplies, trim: int) -> None:
         """Take the models that the nodes have chosen for those that they were sent, assuming ``trim`` attackers."""
         if self.expected.choices:
-            from flwr_robustcomp.strategies.replies.choices import apply_choices  # noqa: PLC0415 - not for the default
+            from flwr_robustcomp.strategies.replies.validation import apply_choices  # noqa: PLC0415 - not for the default
 
             self._expected = apply_choices(validated, self.expected, trim)
 

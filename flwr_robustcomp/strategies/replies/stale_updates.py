@@ -13,13 +13,13 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
-from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.packing import Span, compress_spans, decompress_spans
 from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.defence.verdicts import Rejection
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.ops.folding import CountSketch
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.replies.validation import Overflow, RoundRequest, ValidatedReplies, validate
 from flwr_robustcomp.strategies.report import UNAVAILABLE

@@ -1,4 +1,4 @@
-"""Validation of untrusted training replies. Each becomes an `Update` or a `Rejection`; a client's fault never raises."""
+"""Validation of training replies against the round's request, and of the model that each node says it has chosen."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 import mmap
 import sys
 import tempfile
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
@@ -23,8 +23,8 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.differences import array_differences
 from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
+from flwr_robustcomp.compressors.coding.masks import read_zeros
 from flwr_robustcomp.compressors.coding.values import as_tensor, as_view, widened
-from flwr_robustcomp.compressors.coding.zeros import read_zeros
 from flwr_robustcomp.compressors.packing.exact import keeps_non_finite
 from flwr_robustcomp.compressors.packing.layout import Layout, to_floats
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, Span
@@ -32,7 +32,7 @@ from flwr_robustcomp.compressors.packing.roles import Roles
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.defence.update import Group, Metrics, Update, combine_norms, sort_norm
 from flwr_robustcomp.defence.verdicts import Reason, Rejection
-from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.errors import WireError, printable
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import (
     Inbox,
@@ -49,16 +49,18 @@ from flwr_robustcomp.strategies.replies.checks import (
     size_of,
     training_limits,
 )
+from flwr_robustcomp.wire import client_momentum
+from flwr_robustcomp.wire.choice import Label
 from flwr_robustcomp.wire.flower import LOG, Metadata, with_content
 from flwr_robustcomp.wire.flower.containers import content_of, records_in
 from flwr_robustcomp.wire.privacy import Spent
-from flwr_robustcomp.wire.protocol import client_momentum
 
 __all__ = [
     "Group",
     "Overflow",
     "RoundRequest",
     "ValidatedReplies",
+    "apply_choices",
     "combine_norms",
     "further_arrays",
     "mapped",
@@ -524,3 +526,46 @@ class Overflow:
 def _derived(payload: Payload) -> dict[str, Payload]:
     """Return the other encodings that are cached on a payload, by name. They can be far larger than the payload itself."""
     return {name: note for name, note in payload.notes.items() if isinstance(note, Payload)}
+
+
+_KEY = Label("ArrayRecord", "", "")
+"""The label of a reply whose model has the name of the chosen record."""
+
+
+def apply_choices(validated: ValidatedReplies, request: RoundRequest, trim: int) -> RoundRequest:
+    """Return the request with each node's chosen model and the groups. Reject the replies with a false label, in place.
+
+    A node could otherwise be judged in a small group, and be averaged into a large one. The ``request`` has the label's name.
+    It must be true in each record in which all but ``trim`` replies, or else the most, have it.
+    """
+    held = {update.node_id: _labels_of(update, request.labels) for update in validated.accepted}
+    counts = Counter(label for labels in held.values() for label in labels)
+    enough = min(len(held) - trim, max(counts.values(), default=0))
+    labels = {label for label, count in counts.items() if count >= enough}
+    reasons = {
+        update.node_id: _why(update, min(false))
+        for update in validated.accepted
+        if update.choice and (false := labels - held[update.node_id])
+    }
+    validated.reject(Reason.RECORDS, reasons)
+
+    replied = [update for update in (*validated.accepted, *validated.abstentions) if update.choice]
+    chosen = {update.node_id: request.choices[update.node_id][update.choice] for update in replied}
+    nodes = defaultdict(set)
+    for update in replied:
+        nodes[update.choice].add(update.node_id)
+    offered = {name: choice for choices in request.choices.values() for name, choice in choices.items()}
+    groups = [Group(frozenset(nodes[name]), choice.model) for name, choice in offered.items()]
+    return replace(request, personal={**request.personal, **chosen}, groups=[*request.groups, *groups])
+
+
+def _labels_of(update: Update, names: Collection[str]) -> set[Label]:
+    if not update.choice:
+        return set()
+    labels = wire.choice.labels(update.message.content, update.choice, names)
+    return labels | {_KEY} if update.key == update.choice else labels
+
+
+def _why(update: Update, label: Label) -> str:
+    what = "the name of its model" if label == _KEY else f"its entry {printable(label.name, 64)!r}"
+    return f"it trains {update.choice!r}, so {what} must say so, as in most replies"

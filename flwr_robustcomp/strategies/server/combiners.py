@@ -8,8 +8,8 @@ from typing import Protocol
 
 from flwr.serverapp.strategy import Bulyan, FedTrimmedAvg, MultiKrum
 
+from flwr_robustcomp.defence.round import SkippedRound
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.core.round import SkippedRound
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, has_rule, is_optimiser
 from flwr_robustcomp.strategies.hosting import Combined, StrategyAdapter
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates

@@ -1,4 +1,4 @@
-"""The phases that take a round's validated replies to its result. Each returns a value, or raises `Skip`."""
+"""The phases that take a round's validated replies to its result, and the gauges that measure them."""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ from typing import Any, NamedTuple
 from flwr.app import ArrayRecord
 from torch import Tensor
 
-from flwr_robustcomp.defence.verdicts import NO_GARBAGE
-from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.bits.controller import Observed
-from flwr_robustcomp.strategies.core.next_model import (
+from flwr_robustcomp import wire
+from flwr_robustcomp.defence.round import Outcome, Round, SkippedRound, check_outcome
+from flwr_robustcomp.defence.sums import (
     PackedSum,
     finite_norm,
     is_finite_model,
@@ -23,17 +22,31 @@ from flwr_robustcomp.strategies.core.next_model import (
     sizes_of,
     weighted_mean,
 )
-from flwr_robustcomp.strategies.core.post_processing import PostProcessor
-from flwr_robustcomp.strategies.core.remainders import Remainders
-from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
+from flwr_robustcomp.defence.verdicts import NO_GARBAGE
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.strategies.bits.controller import Observed
 from flwr_robustcomp.strategies.hosting import Combined
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
+from flwr_robustcomp.strategies.monitoring.monitor import Monitor
+from flwr_robustcomp.strategies.post_processing import NextModel, PostProcessor, Remainders
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.transport import Transport
 
-__all__ = ["Replies", "RoundResult", "Skip", "admit", "finish", "report_defence", "report_undefended", "select", "skipping"]
+__all__ = [
+    "Gauges",
+    "Replies",
+    "RoundResult",
+    "Skip",
+    "admit",
+    "finish",
+    "gauges_of",
+    "report_defence",
+    "report_undefended",
+    "select",
+    "skipping",
+]
 
 
 class Replies(NamedTuple):
@@ -249,3 +262,49 @@ def finish(replies: Replies, report: RoundReport, outcome: Outcome | None, combi
     if outcome is not None and outcome.after_step is not None:
         model = outcome.after_step(model)
     return RoundResult(replace(report, step=model.step), validated, model.arrays, combined.metrics, outcome)
+
+
+class Gauges:
+    """The measurements of one round, in their order. This base class takes none."""
+
+    def before_step(self, updates: AcceptedUpdates) -> None:
+        """Measure the defence's aggregate, before the next model takes its place."""
+
+    def after_step(self, model: NextModel | None) -> None:
+        """Keep for the downlink how far an optimiser has lengthened the aggregate."""
+
+    def after_round(self, replies: Replies, arrays: ArrayRecord | None) -> None:
+        """Compare the nodes' running variances with those of the next model, if there is one."""
+
+
+class _Measuring(Gauges):
+    def __init__(self, monitor: Monitor, plan: RoundPlan) -> None:
+        self._monitor = monitor
+        self._plan = plan
+        self._is_defended = False
+        self._aggregate_norm: float | None = None
+
+    def before_step(self, updates: AcceptedUpdates) -> None:
+        if not isinstance(updates, KeptUpdates):
+            return
+        self._is_defended = True
+        self._aggregate_norm = updates.outcome.aggregate_norm
+        # Among several models, the app's step also undoes their differences, and says nothing of the nodes' lag.
+        if self._aggregate_norm is None and self._plan.may_lengthen_steps and self._plan.one_model:
+            self._aggregate_norm = updates.step_norm()
+
+    def after_step(self, model: NextModel | None) -> None:
+        if self._is_defended and model is not None and model.step is not None:
+            self._monitor.note_gain(model.step, self._aggregate_norm)
+
+    def after_round(self, replies: Replies, arrays: ArrayRecord | None) -> None:
+        if not replies.validated.accepted:
+            return
+        if arrays is not None and replies.request.layout.app_dtypes:
+            arrays = wire.to_arrays(wire.float_tensors(arrays))
+        self._monitor.compare_variances(replies.validated.accepted, replies.request.model, arrays)
+
+
+def gauges_of(monitor: Monitor, plan: RoundPlan) -> Gauges:
+    """Return the gauges of a round."""
+    return Gauges() if plan.private else _Measuring(monitor, plan)

@@ -11,8 +11,14 @@ from flwr.app import ArrayRecord
 
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.strategies.flower.private import check_buffers, check_model, enclosing_wrapper, is_clipped, wrapper_in
-from flwr_robustcomp.strategies.flower.private_mean import calibrated
+from flwr_robustcomp.strategies.flower.private import (
+    calibrated,
+    check_buffers,
+    check_model,
+    enclosing_wrapper,
+    is_clipped,
+    wrapper_in,
+)
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.wire.privacy import Spent
 

@@ -13,34 +13,32 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.blas import one_blas_thread
-from flwr_robustcomp.defence.log import log_new
+from flwr_robustcomp.defence.measurements import log_new
+from flwr_robustcomp.defence.round import Outcome, Round
 from flwr_robustcomp.defence.stage import SteppedModel
 from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.bits.controller import BitController, Observed, Signals, Step
 from flwr_robustcomp.strategies.bits.savings import Savings
-from flwr_robustcomp.strategies.core.post_processing import NextModel
-from flwr_robustcomp.strategies.core.remainders import Remainders
-from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.flower.guards import Guard
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.monitoring.monitor import Monitor
 from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
-from flwr_robustcomp.strategies.nodes.sampling import Sampler, mark_rare_sampling
-from flwr_robustcomp.strategies.nodes.trainings import training_on
+from flwr_robustcomp.strategies.nodes.sampling import Sampler, mark_rare_sampling, training_on
+from flwr_robustcomp.strategies.post_processing import NextModel, Remainders
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import MetricBound
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.combiners import AppStrategy, Combiner, PackedMean
-from flwr_robustcomp.strategies.server.gauges import gauges_of
 from flwr_robustcomp.strategies.server.phases import (
     Replies,
     RoundResult,
     Skip,
     admit,
     finish,
+    gauges_of,
     report_defence,
     report_undefended,
     select,
@@ -53,7 +51,7 @@ from flwr_robustcomp.wire.flower.grids import grids_in, is_simulated
 
 if TYPE_CHECKING:
     from flwr_robustcomp.defence.chain import Defence
-    from flwr_robustcomp.defence.result import Correction, States
+    from flwr_robustcomp.defence.stage import Correction, States
 
 __all__ = ["Aggregate", "RoundResult", "Server", "StageStates", "StagedDefence"]
 
@@ -262,7 +260,7 @@ class Server:
 
     def _pass_on(self, replies: Replies, adapter: StrategyAdapter) -> RoundResult:
         """Give the app's strategy the replies of a round without a model. There is no update to defend."""
-        from flwr_robustcomp.strategies.hosting.without_model import pass_on  # noqa: PLC0415 - not for the default
+        from flwr_robustcomp.strategies.hosting.dense_aggregation import pass_on  # noqa: PLC0415 - not for the default
 
         validated = replies.validated
         with self.history.guarding():

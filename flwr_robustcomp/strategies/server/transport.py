@@ -13,9 +13,9 @@ from flwr.serverapp.strategy import Strategy
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.defence.budget import Budget
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.strategies.bits.byte_count import ByteCount, Bytes, of_records, of_replies
-from flwr_robustcomp.strategies.core.filtering import Budget
+from flwr_robustcomp.strategies.bits.savings import ByteCount, Bytes, of_records, of_replies
 from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder, Traffic
 from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
 from flwr_robustcomp.strategies.policy import Policy

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from flwr_robustcomp.defence.log import listed
+from flwr_robustcomp.defence.measurements import listed
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.report import UNAVAILABLE
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals, Pace

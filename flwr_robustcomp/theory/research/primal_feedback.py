@@ -1,4 +1,4 @@
-"""Convergence bounds for EF21-P: nodes train from a copy of the model, which the server updates by compressed differences."""
+"""Convergence bounds for a compressed downlink: EF21-P, alone and with a compressed uplink."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.theory.lag import lag_factor
 
 __all__ = [
+    "ByzEF21BC",
+    "FeedbackBothWays",
     "PrimalErrorFeedback",
     "bound_of_descent",
     "check_mean_smoothness",
@@ -210,3 +212,204 @@ def largest_root(q: float, c: float, budget: float) -> float:
     if 1 - q**2 <= 0:
         return math.inf
     return (q * c + math.sqrt(c**2 + (1 - q**2) * budget)) / (1 - q**2)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FeedbackBothWays:
+    """Convergence bound for error feedback on the uplink and compressed model differences on the downlink.
+
+    All nodes are honest, and take one gradient step per round.
+
+    Parameters
+    ----------
+    gap : float
+        Initial optimality gap F(w_0) - inf F, positive.
+    smoothness : float
+        Smoothness constant L_F of the loss F, positive.
+    delta_up, delta_down : float
+        Contraction factors in (0, 1] of the uplink compressor Q and the downlink compressor C; they may hold in expectation.
+    rounds : int
+        Number of rounds T; gradients are taken at the replicas (the nodes' copies of the model) v_0 to v_{T-1}.
+    dissimilarity : float
+        Heterogeneity bound zeta: (1/m) sum_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 for every w, at least 0.
+
+    Notes
+    -----
+    With the step size gamma, node i sends Q(p_i), p_i = gamma grad F_i(v_t) + r_i, and keeps the residual r_i' = p_i - Q(p_i);
+    w_{t+1} = w_t - mean Q(p_i), v_{t+1} = v_t + C(w_{t+1} - v_t); r_i = 0 and v_0 = w_0 at the start.
+
+    *Theorem (ours).* Let theta_up and theta_down be the two compressors' lags (`lag_factor`), x = gamma L_F, U = theta_up (1 +
+    2 theta_down), Theta = U + theta_down, and b = Theta x / sqrt(1 - x) < 1. Then, with A = 2 gap / (gamma T) and c = x U zeta,
+
+        mean_{t<T} E||grad F(v_t)||^2 <= ((b c + sqrt(c^2 + (1 - b^2) A)) / (1 - b^2))^2 / (1 - x).
+
+    It applies to the nodes' replica v_t. Unlike Theorem 3 it needs no Lipschitz losses. With IID nodes, zeta = 0,
+    the rate is 1/T; else c^2 = O(gamma^2), and gamma of the order T^(-1/3) gives T^(-2/3), the rate of Theorem 3.
+
+    Theta contains the product of the two lags, and no proof can avoid that: F(w) = L_F/2 w^2 with Q(z) = (1 + s_up) z and C(z)
+    = (1 + s_down) z does not converge from x = 2 / (1 + 2 Theta) on, which `largest_step` tends to for small deltas.
+
+    The theorem holds for gamma below `largest_step` = 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F.
+
+    *Proof.* Let r be the mean of the r_i, u_t = w_t - r_t and h_t = grad F(v_t). Then u_{t+1} = u_t - gamma h_t exactly, and
+    (i) of `PrimalErrorFeedback`'s proof for u in the place of w is
+
+        (1 - x) H^2 <= T A + L_F^2 Z^2,  Z^2 = sum E||u_t - v_t||^2.
+
+    Residuals: the root P of the sum over t of mean_i E||r_i||^2 has P <= theta_up gamma sqrt(H^2 + zeta^2 T), by Minkowski over
+    nodes and rounds. Lag: w_{t+1} - w_t = -gamma h_t - r_t + r_{t+1}, and so E <= theta_down (gamma H + 2 P) for e = w - v.
+    Since u - v = e - r, Z <= E + P <= gamma (Theta H + U zeta sqrt(T)). With G = sqrt((1 - x) / T) H, that is G^2 - (b G + c)^2
+    <= A.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.theory.research.primal_feedback import FeedbackBothWays
+    >>> drive = FeedbackBothWays(gap=1.0, smoothness=1.0, delta_up=0.637, delta_down=0.637, rounds=1000)
+    >>> round(drive.largest_step, 3), round(drive.bound(0.06), 3)
+    (0.123, 0.046)
+    """
+
+    gap: float
+    smoothness: float
+    delta_up: float
+    delta_down: float
+    rounds: int
+    dissimilarity: float = 0.0
+
+    def __post_init__(self) -> None:
+        _check(self.gap, self.smoothness, self.delta_up, self.delta_down, self.rounds, self.dissimilarity)
+
+    @property
+    def largest_step(self) -> float:
+        """The step size below which the convergence bound holds; it shrinks as either direction compresses more."""
+        return largest_fraction(self._lag + lag_factor(self.delta_down), 0.0) / self.smoothness
+
+    def bound(self, step_size: float) -> float:
+        """Return the bound on the mean of E||grad F||^2 at the nodes' copy of the model, for a step below `largest_step`."""
+        require(0 < step_size < self.largest_step, "step_size", step_size, f"in (0, {self.largest_step:g})")
+        x = step_size * self.smoothness
+        if x >= 1:  # rounding can cause this just below the largest step
+            return math.inf
+        b = (self._lag + lag_factor(self.delta_down)) * x / math.sqrt(1 - x)
+        budget = 2 * self.gap / (step_size * self.rounds)
+        return largest_root(b, x * self._lag * self.dissimilarity, budget) ** 2 / (1 - x)
+
+    @property
+    def _lag(self) -> float:
+        return lag_factor(self.delta_up) * (1 + 2 * lag_factor(self.delta_down))
+
+
+@dataclass(frozen=True, kw_only=True)
+class ByzEF21BC:
+    """Convergence bound for Byz-EF21-BC: robust aggregation with compressed gradient differences up and model differences down.
+
+    Parameters
+    ----------
+    gap : float
+        Initial optimality gap F(w_0) - inf F, positive; F is the mean of the honest F_i.
+    smoothness : float
+        Smoothness constant L_F of the loss F, positive.
+    delta_up, delta_down : float
+        Contraction factors in (0, 1] of the uplink compressor Q and the downlink compressor C; they may hold in expectation.
+    rounds : int
+        Number of rounds T; gradients are taken at the replicas (the nodes' copies of the model) v_0 to v_{T-1}.
+    robustness : float
+        rho: under any attack, the aggregate g has ||g - mean_i g_i||^2 <= rho^2 mean_i ||g_i - mean_j g_j||^2 over the honest
+        nodes' gradient estimates g_i. Allouah et al. (2023) call rho^2 kappa; it is 2 c delta G / (G - 1) for a (delta,
+        c)-robust aggregator of G honest nodes.
+    mean_smoothness : float
+        L' >= L_F with mean_i ||grad F_i(v) - grad F_i(w)||^2 <= L'^2 ||v - w||^2 over honest i.
+    dissimilarity, growth : float
+        zeta and B, mean_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 + B ||grad F(w)||^2 (honest i, every w); rho sqrt(B) < 1.
+
+    Notes
+    -----
+    The algorithm is by Rammal, Gruntkowska, Fedin, Gorbunov and Richtarik (AISTATS 2024), who have rates for smooth losses,
+    also under the Polyak-Lojasiewicz inequality. Their theorem is not restated: the one below, its constants and its proof are
+    ours. `strategies.ByzEF21` with a downlink replica is this algorithm; `ByzDM21` has its uplink with noise and momenta.
+    Norm thresholding (`contraction`) keeps no state, but needs a large delta. Here any delta > 0 will do, against whatever
+    number of Byzantine nodes the aggregator withstands.
+
+    With the step size gamma, w_{t+1} = w_t - gamma g_t, v_{t+1} = v_t + C(w_{t+1} - v_t), and g_i += Q(grad F_i(v_{t+1}) - g_i)
+    on node and server; g_i = grad F_i(v_0) and v_0 = w_0 at the start.
+
+    *Theorem.* Let x = gamma L_F, theta each compressor's `lag_factor`, kappa = rho sqrt(B), Theta = (1 + kappa) theta_down + (1
+    + rho) (L' / L_F) theta_up (1 + 2 theta_down), n = sqrt(1 - Theta^2 x^2 / (1 - x)) and q = kappa / n < 1. Then
+
+        mean_{t<T} E||grad F(w_t)||^2 <= ((q c + sqrt(c^2 + (1 - q^2) A)) / (1 - q^2))^2,
+
+    A = 2 gap / (gamma T) and c = rho zeta / n. The floor for small steps is (rho zeta / (1 - kappa))^2: neither compressor is
+    in it.
+
+    The theorem holds for gamma below `largest_step` = 2 / (1 + sqrt(1 + 4 Theta^2 / (1 - kappa^2))) / L_F.
+
+    *Proof.* Let h_i = grad F_i(v_t), d_i = h_i - g_i, and let a capital letter be the root of an expected square, summed over t
+    and averaged over honest i. (i) of `PrimalErrorFeedback`'s proof holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= T A, R^2
+    = sum E||grad F(w_t) - g_t||^2. The lag has E <= theta_down gamma G. The replica moves by e_t - gamma g_t - e_{t+1}, whose
+    root V is at most (1 + 2 theta_down) gamma G. The compression error is d_i' = z - Q(z), z = d_i + grad F_i(v_{t+1}) - grad
+    F_i(v_t), hence U <= theta_up L' V for the root U of the d_i. The aggregate: ||g - mean g_i|| <= rho (sqrt(zeta^2 + B ||grad
+    F(v)||^2) + U_t) and ||mean g_i - grad F(v)|| <= U_t. Together R <= kappa D + rho zeta sqrt(T) + Theta x G, and the rest is
+    as there.
+
+    *Departure from the publication.* In the strategy, unlike the theorem, estimates start at zero; they survive lost replies.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.theory import ByzEF21BC
+    >>> options = {"gap": 1.0, "smoothness": 1.0, "delta_up": 0.1, "delta_down": 0.1, "rounds": 1000}
+    >>> round(ByzEF21BC(**options, robustness=0.3, mean_smoothness=2.0, dissimilarity=0.5).floor, 4)
+    0.0225
+    """
+
+    gap: float
+    smoothness: float
+    delta_up: float
+    delta_down: float
+    rounds: int
+    robustness: float
+    mean_smoothness: float
+    dissimilarity: float = 0.0
+    growth: float = 0.0
+
+    def __post_init__(self) -> None:
+        _check(self.gap, self.smoothness, self.delta_up, self.delta_down, self.rounds, self.dissimilarity)
+        require(self.robustness >= 0, "robustness", self.robustness, "at least 0")
+        require(self.growth >= 0, "growth", self.growth, "at least 0")
+        require(self._kappa < 1, "robustness * sqrt(growth)", self._kappa, "below 1, or nothing converges")
+        check_mean_smoothness(self.smoothness, self.mean_smoothness)
+
+    @property
+    def largest_step(self) -> float:
+        """The step size below which the convergence bound holds; it shrinks as either direction compresses more."""
+        return largest_fraction(self._lag, self._kappa) / self.smoothness
+
+    @property
+    def floor(self) -> float:
+        """The error floor of the squared gradient norm for many rounds and small steps; neither compressor affects it."""
+        return (self.robustness * self.dissimilarity / (1 - self._kappa)) ** 2
+
+    def bound(self, step_size: float) -> float:
+        """Return the upper bound on the mean of E||grad F(w_t)||^2 over T rounds, for a step size in (0, `largest_step`)."""
+        require(0 < step_size < self.largest_step, "step_size", step_size, f"in (0, {self.largest_step:g})")
+        x = step_size * self.smoothness
+        budget = 2 * self.gap / (step_size * self.rounds)
+        return bound_of_descent(self._lag, x, self._kappa, self.robustness * self.dissimilarity, budget)
+
+    @property
+    def _kappa(self) -> float:
+        return self.robustness * math.sqrt(self.growth)
+
+    @property
+    def _lag(self) -> float:
+        ratio = self.mean_smoothness / self.smoothness
+        up, down = lag_factor(self.delta_up), lag_factor(self.delta_down)
+        return (1 + self._kappa) * down + (1 + self.robustness) * ratio * up * (1 + 2 * down)
+
+
+def _check(gap: float, smoothness: float, delta_up: float, delta_down: float, rounds: int, dissimilarity: float) -> None:
+    for name, value in (("gap", gap), ("smoothness", smoothness)):
+        require(value > 0, name, value, "positive")
+    for name, value in (("delta_up", delta_up), ("delta_down", delta_down)):
+        require(0 < value <= 1, name, value, "in (0, 1]")
+    require(rounds >= 1, "rounds", rounds, "at least 1")
+    require(dissimilarity >= 0, "dissimilarity", dissimilarity, "at least 0")

@@ -27,7 +27,7 @@ from flwr_robustcomp.wire import npy
 from flwr_robustcomp.wire.downlink.config import Form
 from flwr_robustcomp.wire.downlink.replica import Added, Change, Part, Replica, Rounded, plus
 from flwr_robustcomp.wire.flower.containers import config_in, records_in
-from flwr_robustcomp.wire.flower.sent_as import SentAs
+from flwr_robustcomp.wire.flower.records import SentAs
 from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.packed import unpack_values
 from flwr_robustcomp.wire.typed_record import TypedRecord

@@ -16,7 +16,7 @@ import numpy as np
 import xxhash
 
 from flwr_robustcomp.compressors import Arraywise, Payload
-from flwr_robustcomp.compressors.coding.masks import Mask
+from flwr_robustcomp.compressors.coding.masks import Mask, read_zeros, write_zeros
 from flwr_robustcomp.compressors.coding.values import (
     Values,
     as_tensor,
@@ -26,12 +26,11 @@ from flwr_robustcomp.compressors.coding.values import (
     is_finite,
     narrowed,
 )
-from flwr_robustcomp.compressors.coding.zeros import read_zeros, write_zeros
 from flwr_robustcomp.compressors.packing.exact import (
     has_scattered_zeros,
     same_values,
 )
-from flwr_robustcomp.compressors.packing.untouched import read_slices, untouched_slices, write_slices
+from flwr_robustcomp.compressors.packing.padding import read_slices, untouched_slices, write_slices
 from flwr_robustcomp.compressors.payload import dtype_name, working_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.kernels.library import each_array

@@ -1,4 +1,4 @@
-"""Concurrent, size-limited download of the replies that the SuperLink has announced.
+"""Downloads of the replies that a SuperLink announces, within size limits, and the sample on which they are tried first.
 
 A deployment's Grid downloads replies one after the other. It waits, possibly for hours, for objects that a SuperNode has not
 uploaded yet, and raises for an unreadable object. So one node could delay all others past every deadline, or make their replies
@@ -15,20 +15,20 @@ The public Grid does not tell who sent a reply. There the request's id proves th
 only the node that was asked receives.
 """
 
-# ruff: noqa: PLC0415 (private names are imported on use, so that a missing one fails the trial and not the import)
-
 from __future__ import annotations
 
 import contextlib
 import json
 import math
+import sys
 import threading
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
-from flwr.app import Array, Error, Message, Metadata, RecordDict
+from flwr.app import Array, ArrayRecord, Error, Message, Metadata, RecordDict
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.construction import copied
@@ -42,6 +42,7 @@ from flwr_robustcomp.wire.flower.stopping import ending_if_stopped
 __all__ = [
     "Announced",
     "DownloadLimit",
+    "SampleLink",
     "announced",
     "attributed",
     "is_queued",
@@ -50,6 +51,52 @@ __all__ = [
     "offline_reply",
     "withdraw",
 ]
+
+
+class SampleLink:
+    """Serves ``reply``, which answers ``request`` with an array of `SIZE` bytes, in the installed Flower's own formats."""
+
+    SIZE = 8192
+
+    def __init__(self) -> None:
+        self.request = Metadata(1, "sample", SERVER_NODE_ID, SERVER_NODE_ID + 1, "", "", time.time(), 3600.0, "train")
+        array = Array("uint8", (self.SIZE,), "sample", bytes(self.SIZE))
+        self.reply = reply_to(self.request, RecordDict({"arrays": ArrayRecord({"sample": array})}))
+        self.confirmed = False
+        self._objects = dict(_serialised(self.reply))
+
+    def PullMessages(self, request: Any, **options: Any) -> Any:
+        """Announce the reply."""
+        response = _response_to(request)
+        envelope = response.messages_list.add().metadata
+        envelope.message_id = self.reply.object_id
+        envelope.reply_to_message_id = self.request.message_id
+        envelope.src_node_id = self.request.dst_node_id
+        return response
+
+    def PullObject(self, request: Any, **options: Any) -> Any:
+        """Return one of the reply's objects."""
+        return _response_to(request, object_found=True, object_available=True, object_content=self._objects[request.object_id])
+
+    def ConfirmMessageReceived(self, request: Any, **options: Any) -> None:
+        """Record that the reply may be deleted."""
+        self.confirmed = True
+
+
+def _serialised(root: Any) -> Iterator[tuple[str, bytes]]:
+    """Yield the id and the bytes of an object and of all its descendants."""
+    yield root.object_id, root.deflate()
+    for child in (root.children or {}).values():
+        yield from _serialised(child)
+
+
+def _response_to(request: Any, **fields: Any) -> Any:
+    kind = type(request)
+    return getattr(sys.modules[kind.__module__], kind.__name__.replace("Request", "Response"))(**fields)
+
+
+# ruff: noqa: PLC0415 (private names are imported on use, so that a missing one fails the trial and not the import)
+
 
 _CLIENTS = ("_client", "_grpc_stub")
 """The Grid attribute that holds the SuperLink client: its name from Flower 1.33 on, and its earlier name."""
@@ -351,8 +398,6 @@ def _announcements(grid: Grid, client: Any, ids: list[str]) -> list[Any]:
 
 def _try_sample(grid: Grid) -> None:
     """Raise unless a sample reply arrives whole within its size limits, and is refused beyond them. Nothing is sent."""
-    from flwr_robustcomp.wire.flower.sample_link import SampleLink
-
     _client(grid)
     link = SampleLink()
     (announcement,) = _announcements(grid, link, [link.request.message_id])

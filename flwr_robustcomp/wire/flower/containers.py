@@ -12,8 +12,7 @@ from typing import Any, TypeVar
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
-from flwr_robustcomp.wire.arrays import array_of
-from flwr_robustcomp.wire.plain import fields_of
+from flwr_robustcomp.wire.plain import array_of, fields_of
 
 __all__ = [
     "config_in",

@@ -30,9 +30,9 @@ from flwr_robustcomp.clients import (
 )
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.compressors import Compressor, Identity, L1Sign, TopK
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.ops.norms import vector_norm
 from tests.support.apps import app, flat, gaussian_model, minus, node, replied, request
 
 MODEL, STEP = gaussian_model(0), gaussian_model(1)

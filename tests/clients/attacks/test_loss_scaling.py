@@ -9,7 +9,7 @@ import torch
 from flwr_robustcomp import from_arrays
 from flwr_robustcomp.clients import GradientAscent, LearningRate, Overshoot
 from flwr_robustcomp.clients.attacks.gradients import collected_gradients
-from flwr_robustcomp.simulations.apps.attacker_data import AppData
+from flwr_robustcomp.simulations.apps.training import AppData
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from tests.support.apps import app, node, replied, request
 

@@ -16,10 +16,10 @@ from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.clients.state.residual import RESIDUAL
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.compressors import QSGD, Arraywise, Compressor, Identity, L1Sign, RandomK, Sign, TopK
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.ops.norms import vector_norm
 from tests.support.apps import Model, app, flat, gaussian_model, minus, node, replied, request
 
 MODEL, STEP = gaussian_model(0), gaussian_model(1)

@@ -19,7 +19,7 @@ from flwr_robustcomp import from_arrays, to_arrays
 from flwr_robustcomp.clients import PAGE, wants_full_batch
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.wire.protocol.old_api_records import FIT_MODEL
+from flwr_robustcomp.wire.old_api_records import FIT_MODEL
 from tests.support.apps import node, replied, request
 
 EXAMPLES = torch.from_numpy(np.random.default_rng(0).standard_normal((8, 3)))

@@ -12,8 +12,7 @@ from torch.func import functional_call
 
 from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.clients import cubic_weights
-from flwr_robustcomp.clients.second_order.cubic import cubic_direction
-from flwr_robustcomp.clients.second_order.newton import newton_direction
+from flwr_robustcomp.clients.research.second_order import cubic_direction, newton_direction
 from tests.support.effort import effort
 
 

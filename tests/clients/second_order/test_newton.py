@@ -9,7 +9,7 @@ from torch.nn import functional
 
 from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.clients import newton_weights
-from flwr_robustcomp.clients.second_order.newton import newton_direction
+from flwr_robustcomp.clients.research.second_order import newton_direction
 
 
 def _gaussian(seed: int, *shape: int) -> Tensor:

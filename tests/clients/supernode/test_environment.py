@@ -6,8 +6,7 @@ from unittest import mock
 
 import pytest
 
-from flwr_robustcomp.clients.supernode.app_imports import AppSource
-from flwr_robustcomp.clients.supernode.environment import watch_environment
+from flwr_robustcomp.clients.supernode.app_imports import AppSource, watch_environment
 from tests.clients.supernode.bundles import fab
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from flwr_robustcomp import Arraywise, ConfigurationError, WireError, kernels, wire
-from flwr_robustcomp.compressors.ops.columns import runs_of
+from flwr_robustcomp.compressors.columns import runs_of
 from flwr_robustcomp.compressors.payload import DTYPES
 
 SHAPES = ((70, 100), (7,), (1500,), (), (300, 41), (4, 8, 8, 8))

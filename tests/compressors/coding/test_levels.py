@@ -13,8 +13,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
+from flwr_robustcomp.compressors.coding.buckets import magnitudes_of
 from flwr_robustcomp.compressors.coding.levels import FixedLevels, Integers, LevelForm, TernaryBitmaps, unpacked
-from flwr_robustcomp.compressors.ops.buckets import magnitudes_of
 from flwr_robustcomp.errors import WireError
 
 Levels = npt.NDArray[np.int16]

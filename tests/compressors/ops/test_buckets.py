@@ -16,9 +16,9 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import QSGD, TernGrad
 from flwr_robustcomp.compressors.coding.bits import pack_uints
-from flwr_robustcomp.compressors.ops.buckets import bucket_norms, bucket_sizes, bucket_starts, spread
-from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, vector_norm
+from flwr_robustcomp.compressors.coding.buckets import bucket_norms, bucket_sizes, bucket_starts, spread
 from flwr_robustcomp.errors import ConfigurationError, WireError
+from flwr_robustcomp.ops.norms import NORM_ORDERS, vector_norm
 from tests.compressors.samples import DTYPE_LIST, gaussian, rng, vectors
 
 Kind = type[QSGD] | type[TernGrad]

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp.compressors.ops import count_sketch
-from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.ops import folding as count_sketch
+from flwr_robustcomp.ops.folding import CountSketch
 from flwr_robustcomp.randomness import hashed_places
 
 DRAWS = 2000

@@ -8,8 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp.compressors import QSGD, Compressor, L1Sign, NonZeros, Payload
-from flwr_robustcomp.compressors.ops import columns
+from flwr_robustcomp.compressors import QSGD, Compressor, L1Sign, NonZeros, Payload, columns
 from flwr_robustcomp.kernels import library
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng
 from tests.support.effort import in_turn

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from flwr_robustcomp.compressors import Compressor, Drive, L1Sign, Payload, TopK
-from flwr_robustcomp.compressors.ops import sparse as sparse_products
-from flwr_robustcomp.compressors.ops.columns import runs_of
+from flwr_robustcomp.compressors import _sparse as sparse_products
+from flwr_robustcomp.compressors.columns import runs_of
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng
 from tests.support.effort import in_turn
 
@@ -48,7 +48,7 @@ def test_signs_with_a_scale_for_each_of_many_blocks(compressor: Compressor, d: i
 def test_blocks_of_rows_change_nothing(compressor: Compressor, monkeypatch: pytest.MonkeyPatch) -> None:
     payloads, _ = _payloads(compressor, 300)
     whole = compressor.inner_products(payloads)
-    monkeypatch.setattr("flwr_robustcomp.compressors.ops.columns._BLOCK_BYTES", 2 * 300 * 4)
+    monkeypatch.setattr("flwr_robustcomp.compressors.columns._BLOCK_BYTES", 2 * 300 * 4)
     monkeypatch.setattr(sparse_products, "_BLOCK_BYTES", 1)  # the least number of columns
     monkeypatch.setattr(sparse_products, "_GROUP_ENTRIES", 200)  # one vector, or a few
     assert np.allclose(compressor.inner_products(payloads), whole)

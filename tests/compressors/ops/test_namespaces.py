@@ -5,13 +5,13 @@ import pytest
 import torch
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.ops import planes, signs
-from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
-from flwr_robustcomp.compressors.ops.clipping import ClippedSum, PackedWindow
-from flwr_robustcomp.compressors.ops.folding import StripSigns, Way, add_strips
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes, rotate, unrotate
-from flwr_robustcomp.compressors.ops.namespace import to_host
-from flwr_robustcomp.compressors.ops.norms import magnitudes, squares, wide_squares
+from flwr_robustcomp.ops import planes, signs
+from flwr_robustcomp.ops.bitmaps import Bitmaps
+from flwr_robustcomp.ops.clipping import ClippedSum, PackedWindow
+from flwr_robustcomp.ops.folding import StripSigns, Way, add_strips
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK, block_sizes, rotate, unrotate
+from flwr_robustcomp.ops.namespace import to_host
+from flwr_robustcomp.ops.norms import magnitudes, squares, wide_squares
 
 DEVICES = ["cpu", "cuda"] if torch.cuda.is_available() else ["cpu"]
 NODES = 11

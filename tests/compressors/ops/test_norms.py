@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import Compressor
-from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.ops.norms import vector_norm
 from tests.compressors.samples import ALL, gaussian, rng
 from tests.support.effort import effort
 

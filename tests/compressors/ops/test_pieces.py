@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp.compressors.coding.bits import pack_bits
-from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps, blocks_in
-from flwr_robustcomp.compressors.ops.signs import PIECE, Pieces, alike
+from flwr_robustcomp.ops.bitmaps import Bitmaps, blocks_in
+from flwr_robustcomp.ops.signs import PIECE, Pieces, alike
 
 SIZES = [[795_010], [4096] * 194 + [256, 128, 2], [64] * 5000, [8] * 40 + [3], [1], [5, 3], [4, 2, 1]]
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes, hadamard, largest_block, rotate, unrotate
+from flwr_robustcomp.ops.hadamard import MAX_BLOCK, block_sizes, hadamard, largest_block, rotate, unrotate
 from flwr_robustcomp.randomness import random_signs
 from tests.compressors.samples import rng
 

@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp.compressors.ops.buckets import bucket_norms, bucket_peaks, levels_at_random, signs_at_random
+from flwr_robustcomp.compressors.coding.buckets import bucket_norms, bucket_peaks, levels_at_random, signs_at_random
 
 
 @given(

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.bits import pack_bits
-from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
-from flwr_robustcomp.compressors.ops.norms import total
-from flwr_robustcomp.compressors.ops.signs import PIECE, sign_dots
+from flwr_robustcomp.ops.bitmaps import Bitmaps
+from flwr_robustcomp.ops.norms import total
+from flwr_robustcomp.ops.signs import PIECE, sign_dots
 
 
 def _looped(signed: npt.NDArray[np.float64]) -> float:

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.bits import pack_bits
-from flwr_robustcomp.compressors.ops.columns import Signs, sign_products
-from flwr_robustcomp.compressors.ops.signs import Pieces
+from flwr_robustcomp.compressors.columns import Signs, sign_products
+from flwr_robustcomp.ops.signs import Pieces
 
 Values = npt.NDArray[np.int64]
 

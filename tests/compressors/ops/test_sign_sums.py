@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.bits import pack_bits
-from flwr_robustcomp.compressors.ops.bitmaps import Bitmaps
-from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, accumulate_signs
+from flwr_robustcomp.ops.bitmaps import Bitmaps
+from flwr_robustcomp.ops.signs import accumulate_block_signs, accumulate_signs
 
 
 @given(st.data())

@@ -7,7 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp.compressors.ops.sparse import accumulate_entries
+from flwr_robustcomp.compressors._sparse import accumulate_entries
 
 
 @given(st.data())

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
 
-from flwr_robustcomp.compressors.ops.norms import magnitudes, squares
+from flwr_robustcomp.ops.norms import magnitudes, squares
 from tests.compressors.samples import rng
 
 Sum = Callable[[npt.NDArray[np.floating]], npt.NDArray[np.float64]]

@@ -7,8 +7,8 @@ import torch
 from flwr_robustcomp import to_arrays
 from flwr_robustcomp.clients.update import dense_update
 from flwr_robustcomp.compressors.coding.values import narrowed, widened
+from flwr_robustcomp.compressors.packing.exact import as_loaded
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.precision import as_loaded
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise
 

@@ -5,8 +5,7 @@ import pytest
 import torch
 
 from flwr_robustcomp import Identity
-from flwr_robustcomp.filters.rules.ordering import sorted_columns
-from flwr_robustcomp.filters.rules.trimmed_mean import TrimmedMean, trimmed_columns
+from flwr_robustcomp.filters.rules.trimmed_mean import TrimmedMean, sorted_columns, trimmed_columns
 
 
 @pytest.mark.parametrize("k", range(1, 13))

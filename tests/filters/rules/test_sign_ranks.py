@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from flwr_robustcomp import from_arrays, to_arrays
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.compressors.coding.bits import pack_bits, unpack_bits
-from flwr_robustcomp.compressors.ops.columns import Signs
+from flwr_robustcomp.compressors.columns import Signs
 from flwr_robustcomp.filters.rules import Mass, TrimmedMean
-from flwr_robustcomp.filters.rules.sign_ranks import add_uncut_signs
+from flwr_robustcomp.filters.rules.trimmed_mean import add_uncut_signs
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.wire.flower import addressed, envelope
 from tests.compressors.samples import gaussian

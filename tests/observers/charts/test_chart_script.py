@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flwr_robustcomp.observers.charts import library
+from flwr_robustcomp.observers.charts import canvas as library
 
 
 @pytest.fixture

@@ -10,9 +10,8 @@ from xml.etree import ElementTree
 import pytest
 
 from flwr_robustcomp.observers.charts import specs as charts
-from flwr_robustcomp.observers.charts.canvas import HEIGHT
+from flwr_robustcomp.observers.charts.canvas import HEIGHT, LIGHT, printed
 from flwr_robustcomp.observers.charts.fates import fates_of
-from flwr_robustcomp.observers.charts.palette import LIGHT, printed
 from flwr_robustcomp.observers.charts.series import Axis, Chart, Point, Points, Series
 
 ROUNDS = Axis("round", 0.0, 4.0)

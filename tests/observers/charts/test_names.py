@@ -5,7 +5,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp.observers.charts.labels import apart, beside
+from flwr_robustcomp.observers.charts.canvas import apart, beside
 
 HEIGHT, WIDTH = 260, 440
 PLACES = st.tuples(st.floats(0, WIDTH), st.floats(0, HEIGHT))

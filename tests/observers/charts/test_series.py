@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.observers.charts.series import Axis, Chart, Point, Points, Series, axis_of
-from flwr_robustcomp.simulations.report.block import thinned
+from flwr_robustcomp.simulations.report.tables import thinned
 
 AXIS = Axis("round", 0.0, 4.0)
 

@@ -13,12 +13,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.checkpoints import roll_back
-from flwr_robustcomp.checkpoints.notices import note_rollback
+from flwr_robustcomp.checkpoints.kept import note_rollback
 from flwr_robustcomp.observers import Every, Recorder
-from flwr_robustcomp.observers.records.presence import simulating
+from flwr_robustcomp.observers.records.curves import simulating
 from flwr_robustcomp.observers.records.state import read_runs
 from flwr_robustcomp.observers.watch.answers import view_of
-from flwr_robustcomp.observers.watch.panels import panels_of
+from flwr_robustcomp.observers.watch.server import panels_of
 from flwr_robustcomp.observers.watch.watched import Watched
 from flwr_robustcomp.strategies import RoundReport
 from flwr_robustcomp.strategies.report import RunId

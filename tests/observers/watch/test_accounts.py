@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from flwr_robustcomp.observers.watch.accounts import WINDOW, accounts_of
+from flwr_robustcomp.observers.watch.answers import WINDOW, accounts_of
 from flwr_robustcomp.simulations import run_scenario
 from tests.simulations.kit import digits
 

@@ -8,13 +8,12 @@ from rich.console import Console
 from flwr_robustcomp import RoundReport
 from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.observers.records.curves import read_curves
-from flwr_robustcomp.observers.records.findings import findings_in
-from flwr_robustcomp.observers.watch.accounts import accounts_of
-from flwr_robustcomp.observers.watch.answers import view_of
+from flwr_robustcomp.observers.records.round_record import findings_in
+from flwr_robustcomp.observers.watch.answers import accounts_of, view_of
 from flwr_robustcomp.observers.watch.terminal import screen
 from flwr_robustcomp.observers.watch.watched import Watched
 from flwr_robustcomp.simulations.report import report
-from flwr_robustcomp.simulations.report.findings import findings_table
+from flwr_robustcomp.simulations.report.page import findings_table
 from flwr_robustcomp.simulations.report.study import read_study
 from tests.observers.watch.serving import serving
 from tests.simulations.kit import until

@@ -15,8 +15,7 @@ from flwr.server.strategy import FedAvg, Strategy
 
 from flwr_robustcomp import Settings, configured_mod
 from flwr_robustcomp.clients.old_api import is_old, through_old_api
-from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit
-from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
+from flwr_robustcomp.strategies.old_api.strategy import DecompressedFit, OldStrategy
 
 NODES = 4
 

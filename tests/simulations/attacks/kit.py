@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor
-from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.simulations.attacks import Seen
 
 

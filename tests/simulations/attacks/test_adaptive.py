@@ -13,8 +13,8 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import L1Sign
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.filters import Spectral, Vectors, chain
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.app import CLIENT_APP
 from flwr_robustcomp.simulations.attacks import Collusion, Decoys, Drift, Seen, Spread, UnderEigenvalue, UnderThreshold

@@ -24,8 +24,8 @@ from flwr_robustcomp.simulations.attacks import (
 )
 from flwr_robustcomp.simulations.attacks.against_norms import clipping_radius
 from flwr_robustcomp.simulations.attacks.against_spectral import largest_cluster, thin_coordinates
+from flwr_robustcomp.simulations.attacks.base import CHAIN, against, honest_length, largest_scale, largest_unseen
 from flwr_robustcomp.simulations.attacks.over_time import leading_direction
-from flwr_robustcomp.simulations.attacks.search import CHAIN, against, honest_length, largest_scale, largest_unseen
 from tests.simulations.attacks.kit import everyone, gaussian, seen_of
 
 H, B, D = 15, 5, 300

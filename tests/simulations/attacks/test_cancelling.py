@@ -10,7 +10,7 @@ import torch
 
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.simulations.attacks import CancellingPairs, Swamp
-from flwr_robustcomp.simulations.attacks.search import against, honest_length
+from flwr_robustcomp.simulations.attacks.base import against, honest_length
 from tests.simulations.attacks.kit import gaussian, lengths, seen_of
 
 H, D = 20, 64

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.filters.norm import shortest
+from flwr_robustcomp.filters.clipping import shortest
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.simulations.attacks import (
     ATTACKS,
     COLLUSIONS,

@@ -22,7 +22,7 @@ from flwr_robustcomp.simulations.attacks import (
     Spike,
     Swamp,
 )
-from flwr_robustcomp.simulations.attacks.search import against, carried, decoded_at, honest_length, orthonormal
+from flwr_robustcomp.simulations.attacks.base import against, carried, decoded_at, honest_length, orthonormal
 from flwr_robustcomp.wire.flower import LOG
 from tests.simulations.attacks.kit import gaussian, lengths, seen_of
 from tests.simulations.kit import digits, small

@@ -8,7 +8,7 @@ import torch
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.attacks import Bounce, Drift, SlowDrift
-from flwr_robustcomp.simulations.attacks.search import against
+from flwr_robustcomp.simulations.attacks.base import against
 from tests.simulations.attacks.kit import gaussian, lengths, seen_of
 from tests.simulations.kit import small
 

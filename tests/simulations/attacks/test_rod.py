@@ -10,7 +10,7 @@ import torch
 
 from flwr_robustcomp.filters import Spectral, Vectors, chain
 from flwr_robustcomp.simulations.attacks import Rod, RodWithResiduals
-from flwr_robustcomp.simulations.attacks.search import against, carried, honest_length
+from flwr_robustcomp.simulations.attacks.base import against, carried, honest_length
 from tests.simulations.attacks.kit import everyone, gaussian, lengths, seen_of
 
 H, B, D = 32, 8, 100

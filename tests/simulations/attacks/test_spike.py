@@ -10,7 +10,7 @@ import torch
 
 from flwr_robustcomp.compressors import Drive, Identity, L1Sign, TopK
 from flwr_robustcomp.simulations.attacks import MostAgreedSignFlip, Spike
-from flwr_robustcomp.simulations.attacks.search import honest_length
+from flwr_robustcomp.simulations.attacks.base import honest_length
 from tests.simulations.attacks.kit import gaussian, lengths, seen_of
 
 H, B, D = 20, 4, 64

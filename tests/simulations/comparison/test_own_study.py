@@ -22,7 +22,7 @@ from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
 from flwr_robustcomp.simulations.engines.ray_session import ray_session
 from flwr_robustcomp.simulations.records.caveats import MARK
 from flwr_robustcomp.simulations.records.provenance import note_start
-from flwr_robustcomp.simulations.report.run_table import run_table
+from flwr_robustcomp.simulations.report.export import run_table
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
 from flwr_robustcomp.simulations.scenario.setup import make_strategy, too_small_a_trim
@@ -288,7 +288,7 @@ def test_a_process_that_still_has_the_old_code_is_refused(has_run):
 def test_a_function_that_was_compiled_anew_is_no_edit(monkeypatch):
     function = importlib.import_module("own_rule").Rule.aggregate
     function.__code__ = function.__code__.replace(co_firstlineno=99)  # as type checkers' decorators do
-    monkeypatch.setattr("flwr_robustcomp.simulations.records.modules._STARTED", float("inf"))  # the file is older
+    monkeypatch.setattr("flwr_robustcomp.simulations.records.inputs._STARTED", float("inf"))  # the file is older
     assert RUNS["rule"].key in run_cells([RUNS["rule"]], OUT)
 
 

@@ -16,14 +16,14 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.clients.node import CLIPPING_NORM
 from flwr_robustcomp.clients.state.residual import RESIDUAL
-from flwr_robustcomp.clients.state.training import RUN
+from flwr_robustcomp.clients.state.vectors import RUN
 from flwr_robustcomp.clients.trained import Trained
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario
 from flwr_robustcomp.simulations.app import client_app
 from flwr_robustcomp.simulations.engines import batch
 from flwr_robustcomp.simulations.engines.batch import train_batch
-from flwr_robustcomp.simulations.engines.shard import NodeShard
+from flwr_robustcomp.simulations.engines.grid import NodeShard
 from flwr_robustcomp.simulations.problems import LeastSquares
 from flwr_robustcomp.wire.downlink.records import HELD, RESEND
 from tests.simulations.kit import DIGITS, SMALL, normless, snapshot, training_messages

@@ -11,9 +11,7 @@ from PIL import Image
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations.paper import figures
-from flwr_robustcomp.simulations.paper.figures import FIGURES, PAIRS, recommended_strategy, reproduce
-from flwr_robustcomp.simulations.paper.plots import draw
-from flwr_robustcomp.simulations.paper.step_size import inverse_smoothness
+from flwr_robustcomp.simulations.paper.figures import FIGURES, PAIRS, draw, inverse_smoothness, recommended_strategy, reproduce
 from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES
 from tests.support.command_line import Main
 from tests.support.effort import in_turn

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp.observers.records.record import RoundRecord
-from flwr_robustcomp.simulations.paper.step_size import best_step, inverse_smoothness, largest_descending_step
+from flwr_robustcomp.simulations.paper.figures import best_step, inverse_smoothness, largest_descending_step
 
 
 class Pilots:

@@ -14,9 +14,9 @@ import torch
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.problems.classification import Classification
 from flwr_robustcomp.simulations.problems.folder import read_folder
+from flwr_robustcomp.simulations.problems.logistic_regression import load_table
 from flwr_robustcomp.simulations.problems.sites import load_sites
 from flwr_robustcomp.simulations.problems.sources import load_images
-from flwr_robustcomp.simulations.problems.tables import load_table
 from tests.simulations.problems.image_files import random_images, write_idx
 
 

@@ -169,7 +169,7 @@ def test_a_drawing_on_a_transparent_ground_is_seen(tmp_path):
 
 
 def test_images_past_the_limit_are_refused_undecoded_unless_they_are_shrunk(tmp_path, monkeypatch):
-    monkeypatch.setattr("flwr_robustcomp.simulations.problems.image_columns._DECODED_BYTES", 10**5)
+    monkeypatch.setattr("flwr_robustcomp.simulations.problems.hub._DECODED_BYTES", 10**5)
     files = [saved(np.zeros((500, 500), np.uint8))] * 2
     assert read(tmp_path / "shrunk", files, image_size=8).shape == (2, 1, 8, 8)
     monkeypatch.delattr("PIL.ImageOps.exif_transpose")

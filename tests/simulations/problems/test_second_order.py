@@ -9,8 +9,8 @@ from torch import Tensor
 from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.simulations.problems import IllConditioned, LogisticRegression, PhaseRetrieval
 from flwr_robustcomp.simulations.problems.base import true_labels
+from flwr_robustcomp.simulations.problems.logistic_regression import _libsvm
 from flwr_robustcomp.simulations.problems.second_order import SecondOrder
-from flwr_robustcomp.simulations.problems.tables import _libsvm
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp.observers.records.record import read_records
-from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
+from flwr_robustcomp.simulations.records.provenance import COSTS_FILE, Meter
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from tests.simulations.kit import small
 

@@ -2,15 +2,14 @@
 
 import pytest
 
-from flwr_robustcomp.simulations.comparison.summary import summarize, worst_cases
+from flwr_robustcomp.simulations.comparison.compare import summarize, worst_cases
 from flwr_robustcomp.simulations.records.caveats import caveats_of
-from flwr_robustcomp.simulations.report.cards import cards
 from flwr_robustcomp.simulations.report.curves import against_rounds
 from flwr_robustcomp.simulations.report.heatmap import heat_map
+from flwr_robustcomp.simulations.report.page import worst_attacks
 from flwr_robustcomp.simulations.report.section import Run, Section
 from flwr_robustcomp.simulations.report.verdicts import judge
-from flwr_robustcomp.simulations.report.words import summary
-from flwr_robustcomp.simulations.report.worst import worst_attacks
+from flwr_robustcomp.simulations.report.words import cards, summary
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.simulations.scenario.unused import unused_settings
 

@@ -4,8 +4,7 @@ import math
 
 import pytest
 
-from flwr_robustcomp.simulations.report.best import best_of
-from flwr_robustcomp.simulations.report.estimate import Estimate, aligned
+from flwr_robustcomp.simulations.report.estimate import Estimate, aligned, best_of
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 
 import pytest
 
-from flwr_robustcomp.simulations.report.cards import Card, cards
 from flwr_robustcomp.simulations.report.verdicts import judge
+from flwr_robustcomp.simulations.report.words import Card, cards
 from tests.simulations.report.sections import section_of
 
 FINALS = {

@@ -4,14 +4,13 @@ import pytest
 
 from flwr_robustcomp.clients import Schedule
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.apps.survey import resolve
+from flwr_robustcomp.simulations.apps.run import resolve
 from flwr_robustcomp.simulations.comparison.compare import compare
-from flwr_robustcomp.simulations.records.attacked import was_never_attacked
-from flwr_robustcomp.simulations.report.cards import cards
+from flwr_robustcomp.simulations.records.caveats import was_never_attacked
 from flwr_robustcomp.simulations.report.heatmap import heat_map
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.report.verdicts import judge
-from flwr_robustcomp.simulations.report.words import summary
+from flwr_robustcomp.simulations.report.words import cards, summary
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from tests.simulations.trial.tiny_app import losses, write_app
 from tests.support.effort import effort

@@ -6,8 +6,7 @@ from dataclasses import replace
 import pytest
 
 from flwr_robustcomp.compressors import COMPRESSORS
-from flwr_robustcomp.simulations.report.contraction import contraction
-from flwr_robustcomp.simulations.report.filtering import detection, found, norms
+from flwr_robustcomp.simulations.report.filtering import contraction, detection, found, norms
 from flwr_robustcomp.simulations.scenario.suite import SuiteCell
 from flwr_robustcomp.theory import needed_delta
 from flwr_robustcomp.theory.coverage import cover

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from flwr_robustcomp.observers.records.curves import ROUNDS_FILE
-from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
+from flwr_robustcomp.simulations.records.resolved import CELLS_FILE
 from flwr_robustcomp.simulations.report import report
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -107,7 +107,7 @@ def test_no_data_are_made_for_a_recorded_run(tmp_path: Path, fields: dict[str, A
 
     for where in ("make_problem", "build"):
         monkeypatch.setattr(f"flwr_robustcomp.simulations.scenario.setup.{where}", made)
-    monkeypatch.setattr("flwr_robustcomp.simulations.records.cell_index.make_problem", made)
+    monkeypatch.setattr("flwr_robustcomp.simulations.records.resolved.make_problem", made)
     scenario = Scenario.parse({**SMALL, **fields})
     _write(tmp_path / CELLS_FILE, {"cell": scenario.key, "scenario": {**SMALL, **fields}})
     _write(tmp_path / ROUNDS_FILE, *_rounds(Scenario.parse(SMALL), "accuracy", delta=0.5, trimmed=[1]))

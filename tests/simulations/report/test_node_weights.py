@@ -3,8 +3,8 @@
 from dataclasses import astuple
 
 from flwr_robustcomp import RoundReport
+from flwr_robustcomp.observers.charts.fates import weights_of
 from flwr_robustcomp.observers.charts.specs import drawing, specification
-from flwr_robustcomp.observers.charts.weights import weights_of
 from flwr_robustcomp.observers.records.round_record import deployed_record, simulated_record
 from flwr_robustcomp.observers.records.schema import RoundLine
 from flwr_robustcomp.simulations.report.filtering import weights

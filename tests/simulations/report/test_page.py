@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from flwr_robustcomp.observers.charts.library import library
-from flwr_robustcomp.observers.charts.palette import DARK, LIGHT
+from flwr_robustcomp.observers.charts.canvas import DARK, LIGHT, library
 from flwr_robustcomp.simulations.report.study import read_study
 
 pytestmark = pytest.mark.slow

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from flwr_robustcomp.simulations.report import PAPER_FOLDER, report_for_paper
+from flwr_robustcomp.simulations.report.curves import sweeps
 from flwr_robustcomp.simulations.report.export import remove_outdated
 from flwr_robustcomp.simulations.report.heatmap import heat_map
 from flwr_robustcomp.simulations.report.section import Study
-from flwr_robustcomp.simulations.report.sweeps import sweeps
 from flwr_robustcomp.simulations.report.verdicts import judge
 from tests.simulations.report.sections import section_of
 

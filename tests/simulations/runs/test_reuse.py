@@ -10,14 +10,13 @@ from flwr.app import ArrayRecord
 
 from flwr_robustcomp.observers.records.curves import read_cells, read_curves
 from flwr_robustcomp.simulations import Scenario
-from flwr_robustcomp.simulations.apps.survey import resolve
+from flwr_robustcomp.simulations.apps.run import resolve
 from flwr_robustcomp.simulations.engines.ray_session import ray_session
-from flwr_robustcomp.simulations.records import packages
+from flwr_robustcomp.simulations.records import inputs as packages
 from flwr_robustcomp.simulations.records.digests import UNCHECKED
 from flwr_robustcomp.simulations.records.first_round import FirstRound, Probe, difference
-from flwr_robustcomp.simulations.runs import attempt
-from flwr_robustcomp.simulations.runs.reuse import Reuse
-from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
+from flwr_robustcomp.simulations.runs import run as attempt
+from flwr_robustcomp.simulations.runs.sweep import Reuse, SweepError, run_cells
 from tests.simulations.trial.tiny_app import write_app
 from tests.support.command_line import caller
 

@@ -11,10 +11,10 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.observers.records.record import Recorder, RecordError, RoundRecord, read_records
 from flwr_robustcomp.simulations import run_scenario
-from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE
-from flwr_robustcomp.simulations.records.cost import COSTS_FILE
+from flwr_robustcomp.simulations.records.provenance import COSTS_FILE
+from flwr_robustcomp.simulations.records.resolved import CELLS_FILE
 from flwr_robustcomp.simulations.report.study import read_study
-from flwr_robustcomp.simulations.runs import attempt
+from flwr_robustcomp.simulations.runs import run as attempt
 from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
 from tests.simulations.kit import nothing_left_running, small

@@ -12,7 +12,7 @@ from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.records.caveats import caveats_of
 from flwr_robustcomp.simulations.records.resolved import _pinned, as_begun, resolved
-from flwr_robustcomp.simulations.scenario.attack_names import ATTACK_ALIASES
+from flwr_robustcomp.simulations.scenario.scenario import ATTACK_ALIASES
 from flwr_robustcomp.simulations.scenario.setup import client_mods, make_collusion, make_strategy, too_small_a_trim
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import CompressedStrategy

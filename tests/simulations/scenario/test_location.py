@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.simulations.scenario.location import line_of, located
+from flwr_robustcomp.simulations.scenario.files import line_of, located
 
 FIELDS = [
     "nodes = 10",

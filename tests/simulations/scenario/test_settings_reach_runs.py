@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from flwr_robustcomp.cli.assignments import assignments
+from flwr_robustcomp.cli.console import assignments
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.problems.models import MODELS, ModelSpec, make_model

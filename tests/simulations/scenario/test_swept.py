@@ -5,10 +5,10 @@ import pytest
 from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.observers.charts.specs import drawing, specification
 from flwr_robustcomp.simulations.records.provenance import note_start
+from flwr_robustcomp.simulations.report.curves import sweeps
+from flwr_robustcomp.simulations.report.export import run_table
 from flwr_robustcomp.simulations.report.page import chapters
-from flwr_robustcomp.simulations.report.run_table import run_table
 from flwr_robustcomp.simulations.report.study import read_study
-from flwr_robustcomp.simulations.report.sweeps import sweeps
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from flwr_robustcomp.simulations.scenario.suite import Suite
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.simulations.apps.root import AppRoot
+from flwr_robustcomp.simulations.apps.training import AppRoot
 from flwr_robustcomp.simulations.attacks import Search
 from flwr_robustcomp.simulations.trial.plan import plan
 from tests.simulations.trial.tiny_app import losses, run, write_app

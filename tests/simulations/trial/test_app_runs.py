@@ -7,8 +7,8 @@ import pytest
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.apps.folder import archive, remove_workspaces, workspace
-from flwr_robustcomp.simulations.apps.metric import choose_metric
-from flwr_robustcomp.simulations.apps.survey import resolve
+from flwr_robustcomp.simulations.apps.nodes import choose_metric
+from flwr_robustcomp.simulations.apps.run import resolve
 from flwr_robustcomp.simulations.scenario import Scenario
 from tests.simulations.trial.tiny_app import losses, run, write_app
 from tests.support.effort import in_turn

@@ -9,9 +9,8 @@ import pytest
 from flwr_robustcomp.observers.records.curves import read_curves
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.apps import confinement
-from flwr_robustcomp.simulations.apps.confinement import Confinement, OutsideWriteError
-from flwr_robustcomp.simulations.apps.landlock import has_landlock
-from flwr_robustcomp.simulations.apps.survey import resolve
+from flwr_robustcomp.simulations.apps.confinement import Confinement, OutsideWriteError, has_landlock
+from flwr_robustcomp.simulations.apps.run import resolve
 from flwr_robustcomp.simulations.scenario import Scenario
 from tests.simulations.trial.tiny_app import run, write_app
 from tests.support.command_line import caller

@@ -8,8 +8,7 @@ import pytest
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.trial import verdict_of
 from flwr_robustcomp.simulations.report.trial_results import results_of
-from flwr_robustcomp.simulations.trial.course import first_stage
-from flwr_robustcomp.simulations.trial.plan import plan
+from flwr_robustcomp.simulations.trial.plan import first_stage, plan
 from tests.simulations.trial.tiny_app import write_app
 from tests.support.effort import effort
 

@@ -95,7 +95,7 @@ def test_a_suite_resumes_until_its_app_changes(tmp_path, monkeypatch, capsys):
 @pytest.mark.usefixtures("one_attack")
 def test_a_root_that_never_works_fails_the_trial(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("flwr_robustcomp.simulations.report.page.STILLS", 0)
-    monkeypatch.setattr("flwr_robustcomp.simulations.apps.root.AppRoot.train", lambda self, number, arrays: arrays)
+    monkeypatch.setattr("flwr_robustcomp.simulations.apps.training.AppRoot.train", lambda self, number, arrays: arrays)
     options = ("--nodes", "5", "--seeds", "1", "--jobs", "1", "--run-config", "rounds=2", "--root-partition", "0")
     result = caller(tmp_path, monkeypatch, capsys)("trial", str(write_app(tmp_path)), *options)
     assert result.returncode and "unchanged" in result.stderr and "root failed" in result.stdout

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from flwr_robustcomp.simulations.report import report
-from flwr_robustcomp.simulations.report.link_time import saving
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.trial import verdict_of
+from flwr_robustcomp.simulations.report.trial_results import saving
 from flwr_robustcomp.simulations.scenario.flower_app import PEER
 from flwr_robustcomp.simulations.scenario.suite import Suite
 

@@ -1,7 +1,7 @@
 """A small Flower app with ordinary bad habits: module state, relative paths, prints, and files that it leaves behind."""
 
 from flwr_robustcomp.simulations import run_scenario
-from flwr_robustcomp.simulations.apps.survey import resolve
+from flwr_robustcomp.simulations.apps.run import resolve
 from flwr_robustcomp.simulations.scenario import Scenario
 
 MANIFEST = """[project]

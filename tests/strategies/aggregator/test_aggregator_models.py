@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from flwr_robustcomp import Aggregator, ConfigurationError
-from flwr_robustcomp.strategies.aggregator.whole_models import within_both_bounds
+from flwr_robustcomp.strategies.aggregator.inputs import within_both_bounds
 from tests.support.federation import Federation, noise
 
 NODES = 7

@@ -12,7 +12,7 @@ import torch
 from flwr_robustcomp import Aggregator, ConfigurationError
 from flwr_robustcomp.defence.default import STAGES
 from flwr_robustcomp.filters import FILTERS
-from flwr_robustcomp.strategies.aggregator.parts import describe, rebuild
+from flwr_robustcomp.strategies.aggregator.aggregator import describe, rebuild
 from tests.releases.aggregators import SHAPES, updates
 from tests.releases.varied_aggregators import OPTIONS, Labelled, step
 

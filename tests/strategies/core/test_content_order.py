@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import torch
 
 from flwr_robustcomp import Identity
-from flwr_robustcomp.strategies.core.round import by_content
+from flwr_robustcomp.defence.round import by_content
 
 
 def test_updates_that_differ_in_few_bytes_or_none_have_one_order():

@@ -10,7 +10,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import configured_mod, configured_strategy, wire
 from flwr_robustcomp.compressors.coding.values import BAND
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.core.draft import Draft
+from flwr_robustcomp.strategies.post_processing import Draft
 
 ONES = torch.ones(2, BAND)
 

@@ -12,7 +12,7 @@ from flwr_robustcomp.compressors import QSGD, Compressor, Drive, Identity, L1Sig
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.strategies import NormThreshold
-from flwr_robustcomp.strategies.core.guarantee import delta_of_spans
+from flwr_robustcomp.strategies.guarantee import delta_of_spans
 from tests.support.rounds import MODEL, SAMPLING, ask
 
 

@@ -11,9 +11,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from flwr_robustcomp.defence import filter_chain as memory
+from flwr_robustcomp.defence.filter_chain import Memory
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.core import memory
-from flwr_robustcomp.strategies.core.memory import Memory
 
 Sketches = dict[int, npt.NDArray[np.float64]]
 

@@ -10,7 +10,7 @@ from flwr_robustcomp import QSGD, Arraywise, Drive, TopK, kernels
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import compress_spans, decompress_spans
-from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, cosines_with_witnesses, draw_blocks
+from flwr_robustcomp.defence.packed_updates import PackedUpdates, cosines_with_witnesses, draw_blocks
 
 LAYOUT = Layout.of({"large": torch.zeros(70, 4001), "bias": torch.zeros(5), "head": torch.zeros(30, 50)})
 SIZES = [70 * 4001, 5, 1500]

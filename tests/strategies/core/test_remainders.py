@@ -6,7 +6,7 @@ import torch
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import Checkpointed, configured_strategy
-from flwr_robustcomp.strategies.core.remainders import Remainders, label_of
+from flwr_robustcomp.strategies.post_processing import Remainders, label_of
 from tests.support.federation import SHAPE, Federation
 
 HALVES = [torch.bfloat16, torch.float16]

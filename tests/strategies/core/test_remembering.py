@@ -13,12 +13,12 @@ from torch import Tensor
 from flwr_robustcomp import Settings, to_arrays
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, Identity, L1Sign
 from flwr_robustcomp.compressors.packing.packing import compress_spans, decompress_spans
+from flwr_robustcomp.defence import filter_chain as remembering
+from flwr_robustcomp.defence.round import Round
 from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Filter, Matrix, OverTime, Spectral, Vectors
 from flwr_robustcomp.strategies import Momentum, RobustCompressed
-from flwr_robustcomp.strategies.core import memory as remembering
-from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.wire import to_arrays as record_of
 from tests.support.rounds import MODEL, SAMPLING, answers, ask, q, updates
 

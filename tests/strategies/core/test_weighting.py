@@ -5,7 +5,7 @@ import pytest
 
 from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.filters.weights import weight_budget
+from flwr_robustcomp.filters.vectors import weight_budget
 from tests.support.effort import effort
 from tests.support.rounds import ask, moved
 from tests.support.weighted_rounds import FIRST, SIZES, D, mean_of, replies_of, similar, step_of, strategy_of, warnings_in

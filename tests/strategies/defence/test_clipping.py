@@ -9,10 +9,10 @@ import torch
 from flwr_robustcomp import Arraywise, Identity, RobustCompressed, kernels, wire
 from flwr_robustcomp.compressors.arraywise.windows import Windows
 from flwr_robustcomp.compressors.by_array import DOUBLINGS, FLOOR, Clipping, PackedArrays
-from flwr_robustcomp.compressors.ops.clipping import ClippedSum
 from flwr_robustcomp.defence.stages.comparison import Comparison
 from flwr_robustcomp.defence.stages.limits import ArrayClipping
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.ops.clipping import ClippedSum
 from tests.support.clipped_sums import write_clipped
 from tests.support.effort import effort
 from tests.support.rounds import SAMPLING, answer, ask, moved

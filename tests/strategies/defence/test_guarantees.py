@@ -10,8 +10,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import configured_mod, configured_strategy
-from flwr_robustcomp.defence.notes import RelaxedLimits
-from flwr_robustcomp.filters.weights import MOST_SHARE
+from flwr_robustcomp.defence.survivors import RelaxedLimits
+from flwr_robustcomp.filters.vectors import MOST_SHARE
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.simulations import ClockedGrid, InProcessGrid
 from flwr_robustcomp.stages import Stage

@@ -9,13 +9,13 @@ import torch
 from flwr.app import Array
 
 from flwr_robustcomp import Aggregator, Arraywise, ConfigurationError, Drive, Identity, from_arrays
+from flwr_robustcomp.defence.packed_updates import PackedUpdates
 from flwr_robustcomp.defence.stages import inputs
 from flwr_robustcomp.defence.stages.inputs import InputScreen
-from flwr_robustcomp.observers.records.findings import findings_in
+from flwr_robustcomp.observers.records.round_record import findings_in
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import Stage, default_defence
-from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.wire.plain import from_plain
 from tests.support.defended_runs import Run
 

@@ -10,9 +10,9 @@ from flwr_robustcomp import Identity, RobustCompressed, TrustedRoot, from_arrays
 from flwr_robustcomp.compressors import Arraywise, Drive, L1Sign, TopK, implicit_gram
 from flwr_robustcomp.compressors.implicit_gram import ImplicitGram
 from flwr_robustcomp.defence import outcome
+from flwr_robustcomp.defence.round import Round
 from flwr_robustcomp.filters import vectors
 from flwr_robustcomp.filters.vectors import Selection
-from flwr_robustcomp.strategies.core.round import Round
 from tests.support.rounds import answer, ask
 
 MODEL = {"w": torch.zeros(130, 128), "b": torch.zeros(130)}

@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import Compressor, Identity, L1Sign, TopK
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import FILTERS, Bucketing, NearestNeighborMixing
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.strategies import ByzFL, NormThreshold, RobustCompressed
 from flwr_robustcomp.strategies.policy import Policy

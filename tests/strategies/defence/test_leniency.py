@@ -7,8 +7,8 @@ import pytest
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
 
 from flwr_robustcomp import Aggregator, ConfigurationError, Identity, RobustCompressed, TopK, configured_strategy
-from flwr_robustcomp.defence.notes import OutsideScores, RelaxedLimits
-from flwr_robustcomp.filters.weights import MOST_SHARE
+from flwr_robustcomp.defence.survivors import OutsideScores, RelaxedLimits
+from flwr_robustcomp.filters.vectors import MOST_SHARE
 from flwr_robustcomp.stages import Reputation
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE, default_filters
 from tests.support.defended_runs import D, Run, converging, iid, spied, survivors_of

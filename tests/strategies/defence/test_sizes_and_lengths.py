@@ -6,7 +6,7 @@ import torch
 from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp import ConfigurationError, Identity
-from flwr_robustcomp.filters.weights import MOST_SHARE, capped
+from flwr_robustcomp.filters.vectors import MOST_SHARE, capped
 from tests.support.effort import effort
 from tests.support.rounds import answer, ask
 from tests.support.unit_rounds import MODEL, TRIMS, D, most_share, similar, strategy_of

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import Compressor, Identity, L1Sign, TopK
-from flwr_robustcomp.compressors.ops.columns import RUN, runs_of
+from flwr_robustcomp.compressors.columns import RUN, runs_of
 from flwr_robustcomp.defence.filter_chain import NormEstimates, choose_runs, estimate_norms, misleading
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.scenario import Scenario

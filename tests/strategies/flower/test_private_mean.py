@@ -11,7 +11,7 @@ from flwr.serverapp import strategy as new
 from flwr_robustcomp import ConfigurationError, NormThreshold, configured_mod, configured_strategy, from_arrays, to_arrays
 from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.flower.private_mean import calibrated
+from flwr_robustcomp.strategies.flower.private import calibrated
 from tests.support.apps import app, request
 from tests.support.federation import record, values
 from tests.support.private_runs import CLIP, NODES

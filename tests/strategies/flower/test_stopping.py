@@ -21,7 +21,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import ConfigurationError, QuorumError, configured_mod, configured_strategy
 from flwr_robustcomp.simulations import InProcessGrid, run_server_app
-from flwr_robustcomp.strategies.flower.stopping import ends_run
+from flwr_robustcomp.strategies.flower.guards import ends_run
 from tests.support.federation import record
 
 NODES = 5

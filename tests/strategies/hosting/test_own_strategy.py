@@ -24,7 +24,7 @@ from flwr_robustcomp import (
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
-from flwr_robustcomp.strategies.old_api.protected_fit import _LazyTensors
+from flwr_robustcomp.strategies.old_api.adapter import _LazyTensors
 from flwr_robustcomp.wire import LazyArray, view_dense
 from tests.support.both_apis import NODES, initial, run_new, run_old
 from tests.support.federation import noise, record, values

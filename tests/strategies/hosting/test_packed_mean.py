@@ -11,7 +11,8 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM, fedavg, strategy_utils
 from flwr_robustcomp import configured_strategy
 from flwr_robustcomp.defence import summation
 from flwr_robustcomp.strategies.hosting.decoding import KeptUpdates
-from flwr_robustcomp.wire.flower import means, private_copy, warn_once
+from flwr_robustcomp.wire.flower import private_copy, warn_once
+from flwr_robustcomp.wire.flower import strategies as means
 from tests.support.both_apis import initial, run_new
 from tests.support.federation import Federation, noise, record, values
 

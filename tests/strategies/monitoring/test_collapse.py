@@ -5,10 +5,10 @@ import pytest
 import torch
 
 from flwr_robustcomp import Identity, from_arrays
+from flwr_robustcomp.defence.sums import _median
 from flwr_robustcomp.observers import Every, Recorder
 from flwr_robustcomp.observers.records.curves import read_curves
 from flwr_robustcomp.simulations.runs.run import run_scenario
-from flwr_robustcomp.strategies.core.next_model import _median
 from tests.simulations.kit import digits
 from tests.support.effort import effort
 from tests.support.rounds import MODEL, answer, ask

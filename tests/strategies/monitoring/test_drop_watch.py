@@ -13,8 +13,7 @@ from flwr.app import ConfigRecord, RecordDict
 from flwr_robustcomp import RoundReport
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import VectorSpread
-from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch
-from flwr_robustcomp.strategies.monitoring.drops import _binomial_tail
+from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch, _binomial_tail
 from flwr_robustcomp.strategies.state import Json
 
 NODES = frozenset(range(20))

@@ -7,9 +7,8 @@ import pytest
 import torch
 
 from flwr_robustcomp import Checkpointed, ConfigurationError, Identity
-from flwr_robustcomp.strategies.monitoring.changes import RECENT, Change, ChangeWatch
+from flwr_robustcomp.strategies.monitoring.changes import RECENT, Change, ChangeWatch, Incident
 from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch
-from flwr_robustcomp.strategies.monitoring.incident import Incident
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence, Move
 from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
 from tests.support.effort import effort

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from flwr_robustcomp.strategies.core import filtering
+from flwr_robustcomp.defence import budget as filtering
 from tests.docs.blocks import ROOT
 from tests.support.effort import effort
 from tests.support.sites import BUGS, HONEST, Site, Sites

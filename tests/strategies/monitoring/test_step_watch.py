@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp.strategies.monitoring.steps import StepWatch
+from flwr_robustcomp.strategies.monitoring.changes import StepWatch
 
 
 @given(st.lists(st.floats(1.0, 900.0), max_size=30))

@@ -13,11 +13,11 @@ from flwr.app import MetricRecord
 from flwr_robustcomp import from_arrays
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.compressors import Compressor, CrossPolytope, Identity, L1Sign, Sign, TopK
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import compress_spans
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.strategies import NormThreshold, RoundReport
 from flwr_robustcomp.strategies.norm_threshold import Weighting
 from tests.compressors.samples import PACKINGS, SOME, rng

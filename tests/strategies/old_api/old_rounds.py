@@ -17,7 +17,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.compressors import Compressor, L1Sign
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, RobustCompressed
-from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit
+from flwr_robustcomp.strategies.old_api.strategy import DecompressedFit
 from tests.support.old_apps import MODEL, in_old_api, parameters
 
 INITIAL: dict[str, Any] = {"initial_parameters": None, "min_available_clients": 4, "min_fit_clients": 4}

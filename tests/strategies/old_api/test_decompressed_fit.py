@@ -24,8 +24,7 @@ from flwr.serverapp.strategy import FedAvg as NewFedAvg
 
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign, TopK
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit
-from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
+from flwr_robustcomp.strategies.old_api.strategy import DecompressedFit, OldStrategy
 from tests.strategies.old_api.old_rounds import (
     HOSTILE,
     OURS,

@@ -15,8 +15,7 @@ from hypothesis import strategies as st
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.strategies import NormThreshold, Policy, Reason, Rejection
-from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit
-from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
+from flwr_robustcomp.strategies.old_api.strategy import DecompressedFit, OldStrategy
 from tests.strategies.old_api.old_rounds import (
     HOSTILE,
     OK,

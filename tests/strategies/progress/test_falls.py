@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp import Policy
-from flwr_robustcomp.strategies.progress.falls import Curve, ends_collapsed
+from flwr_robustcomp.strategies.progress.curves import Curve, ends_collapsed
 from flwr_robustcomp.strategies.progress.tracker import Progress, ProgressState
 from flwr_robustcomp.strategies.state import from_records, to_records
 

@@ -6,7 +6,7 @@ from flwr.app import MetricRecord
 from flwr_robustcomp import ConfigurationError, Settings
 from flwr_robustcomp._internal.metric_names import sign_of
 from flwr_robustcomp.cli.console import fail
-from flwr_robustcomp.simulations.apps.metric import choose_metric
+from flwr_robustcomp.simulations.apps.nodes import choose_metric
 from tests.support.federation import Federation, noise, record
 
 

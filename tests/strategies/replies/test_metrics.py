@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import L1Sign, Sign
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, SignMajorityVote
 from flwr_robustcomp.strategies.replies.checks import Rejected, counted_drops, read_metrics
 from flwr_robustcomp.strategies.replies.metrics import filled_contents, medians

@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 from benchmarks.harness.forged_payloads import Upward, forge
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Compressor, CrossPolytope, L1Sign, Payload, Sign, TopK
-from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS
 from flwr_robustcomp.defence.update import combine_norms, sort_norm
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.filters.base import check_trim, trim_of
-from flwr_robustcomp.filters.norm import shortest
+from flwr_robustcomp.filters.clipping import shortest
+from flwr_robustcomp.ops.norms import NORM_ORDERS
 from tests.compressors.samples import SOME, gaussian, rng
 from tests.support.effort import effort
 

@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import FedMedian
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import L1Sign, Sign, TopK
-from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, SignMajorityVote
 from flwr_robustcomp.strategies.replies.validation import validate
 from flwr_robustcomp.strategies.report import STRANGERS

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from flwr_robustcomp import CompressionMod, ConfigurationError, Downlink, Drive, L1Sign, RandomK, Sign, TopK, to_arrays
 from flwr_robustcomp.clients import ClientMomentum
-from flwr_robustcomp.clients.state.estimate import KeptEstimate
+from flwr_robustcomp.clients.research.ef21 import KeptEstimate
 from flwr_robustcomp.compressors import Compressor, RotatedQuantizer
 from flwr_robustcomp.compressors.packing.packing import parts_of
 from flwr_robustcomp.simulations import InProcessGrid
@@ -23,7 +23,7 @@ from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
 from flwr_robustcomp.strategies import Arrivals, ByzEF21
-from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE, Estimate, halved
+from flwr_robustcomp.wire.ef21 import ESTIMATE, Estimate, halved
 from tests.support.apps import Model, app, gaussian_model
 from tests.support.effort import effort, in_turn
 from tests.support.rounds import MODEL, SAMPLING, answer, answers, ask, moved, updates
@@ -170,7 +170,7 @@ def test_in_half_precision_errors_do_not_add_up() -> None:
 
 
 def test_a_client_that_knows_no_half_precision_sends_whole_updates(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("flwr_robustcomp.clients.state.estimate.halved", lambda vector: vector)
+    monkeypatch.setattr("flwr_robustcomp.clients.research.ef21.halved", lambda vector: vector)
     party = Party(L1Sign(), drawn=False, precision="half")
     sent = halved(L1Sign().decompress(L1Sign().compress(party.strategy.packing.layout(MODEL).flatten(party.x))))
     for round_ in range(3):

@@ -10,12 +10,12 @@ import torch
 from flwr.app import Error, Message
 
 from flwr_robustcomp.compressors import ByShape, Compressor, Drive, Identity, L1Sign, SparseTernary, TernGrad, TopK
+from flwr_robustcomp.defence import budget as rule_checks
+from flwr_robustcomp.defence.server_step import Momentum
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import FILTERS, Filter, NormClipping, Spectral, Vectors, chain
 from flwr_robustcomp.filters.base import chain_rows
 from flwr_robustcomp.strategies import Policy, RobustCompressed
-from flwr_robustcomp.strategies.core import filtering as rule_checks
-from flwr_robustcomp.strategies.server_step import Momentum
 from tests.compressors.samples import SOME, gaussian
 from tests.support.apps import gaussian_model
 from tests.support.effort import in_turn
@@ -32,7 +32,7 @@ XS[4] = 3 * XS[4]
 @pytest.mark.parametrize("name", FILTERS)
 def test_each_filter_is_the_dense_one(name: str, granularity: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     if name == "bucketing":  # buckets are drawn by place
-        monkeypatch.setattr("flwr_robustcomp.strategies.core.round.by_content", lambda updates, private: list(updates))
+        monkeypatch.setattr("flwr_robustcomp.defence.round.by_content", lambda updates, private: list(updates))
     compressor, rule = L1Sign(), FILTERS[name](2)
     rooted = {"root": root_of(XS[0])} if rule.trusts_root else {}
     options = {"step_size": 0.5, **SAMPLING, **options_of([rule]), **rooted}

@@ -9,13 +9,12 @@ import torch
 from flwr.serverapp.strategy import Bulyan, FedAvgM, FedMedian, Krum
 
 from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed
-from flwr_robustcomp.defence.log import ROOT
+from flwr_robustcomp.defence.measurements import ROOT
 from flwr_robustcomp.defence.root import testimony
 from flwr_robustcomp.defence.root.judge import Judge, MajoritySigns
-from flwr_robustcomp.defence.root.statistics import moved_statistics, renewal_rates
+from flwr_robustcomp.defence.root.testimony import moved_statistics, renewal_rates
 from flwr_robustcomp.defence.root.witness import RootWitness
-from flwr_robustcomp.observers.records.findings import finding_rows
-from flwr_robustcomp.observers.records.round_record import deployed_record
+from flwr_robustcomp.observers.records.round_record import deployed_record, finding_rows
 from flwr_robustcomp.observers.records.schema import RoundLine
 from tests.support.effort import effort
 from tests.support.rooted import (

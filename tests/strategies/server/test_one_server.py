@@ -14,7 +14,7 @@ from flwr.serverapp import strategy as new
 
 from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.component import flatten
-from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.defence.round import Round
 from flwr_robustcomp.strategies.hosting.decoding import KeptUpdates
 from tests.support.both_apis import NODES, initial, run_new, run_old
 from tests.support.federation import Federation, descend, noise, record

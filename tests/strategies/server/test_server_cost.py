@@ -39,7 +39,7 @@ ODD = {"one zero": (0, 0), "one row": 3, "most rows": slice(5, 125), "everything
 @pytest.fixture
 def decoded(monkeypatch):
     """Count the coordinates that any compressor writes out, with blocks so small that a model needs many."""
-    monkeypatch.setattr("flwr_robustcomp.compressors.ops.columns._BLOCK_BYTES", 4 * D)
+    monkeypatch.setattr("flwr_robustcomp.compressors.columns._BLOCK_BYTES", 4 * D)
     counts = collections.Counter()
 
     def counting(method):

@@ -13,10 +13,10 @@ from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYog
 from flwr_robustcomp import from_arrays
 from flwr_robustcomp.compressors import Identity, L1Sign
 from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.defence.server_step import Adam, Momentum, ServerStep
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import carried_by
-from flwr_robustcomp.strategies.server_step import Adam, Momentum, ServerStep
 from tests.support.apps import Model
 from tests.support.rounds import MODEL, SAMPLING, answers, updates
 

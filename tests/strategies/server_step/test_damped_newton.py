@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.nn import functional
 
-from flwr_robustcomp.clients.second_order.newton import newton_direction
+from flwr_robustcomp.clients.research.second_order import newton_direction
 from flwr_robustcomp.strategies import DampedNewton, Plain, ServerStep
 
 

@@ -10,8 +10,8 @@ import torch
 from flwr.app import Array, ArrayRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
+from flwr_robustcomp.defence.server_step import Adam, Momentum, Nesterov, Plain, ServerStep, StepState
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.server_step import Adam, Momentum, Nesterov, Plain, ServerStep, StepState
 
 D, ROUNDS = 30, 6
 

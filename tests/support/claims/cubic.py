@@ -7,9 +7,9 @@ import math
 import numpy as np
 import torch
 
-from flwr_robustcomp.clients.second_order.cubic import cubic_direction
+from flwr_robustcomp.clients.research.second_order import cubic_direction
 from flwr_robustcomp.theory import TrimmedCubic
-from flwr_robustcomp.theory.research.trimmed_cubic import step_spread
+from flwr_robustcomp.theory.research.second_order import step_spread
 from tests.support.claims.adversarial import ATTACKS, Crowd, Rows, compressed, projected, share_of, units
 
 

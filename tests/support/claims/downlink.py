@@ -9,8 +9,7 @@ import numpy as np
 
 from flwr_robustcomp.theory import ByzEF21BC, PrimalErrorFeedback
 from flwr_robustcomp.theory.lag import memoryless_floor, replica_lag
-from flwr_robustcomp.theory.research.both_ways import FeedbackBothWays
-from flwr_robustcomp.theory.research.primal_feedback import sampling_noise
+from flwr_robustcomp.theory.research.primal_feedback import FeedbackBothWays, sampling_noise
 from tests.support.claims.adversarial import ATTACKS, compressed, share_of, units
 from tests.support.claims.landscapes import SMOOTHNESS, Landscape
 

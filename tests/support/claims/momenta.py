@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from flwr_robustcomp.theory import DeMoA, RoSDHB
-from flwr_robustcomp.theory.research.delayed_momentum import sampling_failure
+from flwr_robustcomp.theory.research.momentum import sampling_failure
 from tests.support.claims.adversarial import Rows, share_of, units
 from tests.support.claims.landscapes import SMOOTHNESS
 

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 
 from flwr_robustcomp.compressors import Compressor, L1Sign, SparseTernary, SphericalNet, TopK
-from flwr_robustcomp.filters.norm import shortest
+from flwr_robustcomp.filters.clipping import shortest
 from flwr_robustcomp.theory import progress
 from tests.support.claims.adversarial import Crowd, share_of
 

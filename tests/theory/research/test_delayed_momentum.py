@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.theory import ByzDM21, DeMoA
-from flwr_robustcomp.theory.research.delayed_momentum import sampling_failure
+from flwr_robustcomp.theory.research.momentum import sampling_failure
 
 RUN: dict[str, Any] = {"gap": 1.0, "smoothness": 1.0, "mean_smoothness": 1.5, "rounds": 10_000, "robustness": 0.5}
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.theory import ByzEF21BC, PrimalErrorFeedback
-from flwr_robustcomp.theory.research.both_ways import FeedbackBothWays
+from flwr_robustcomp.theory.research.primal_feedback import FeedbackBothWays
 
 UP_DOWN: dict[str, Any] = {"gap": 2.0, "smoothness": 2.0, "delta_up": 0.5, "delta_down": 0.3, "rounds": 40}
 

@@ -10,11 +10,11 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp.clients.second_order.cubic import cubic_direction
+from flwr_robustcomp.clients.research.second_order import cubic_direction
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.theory import TrimmedCubic
 from flwr_robustcomp.theory.conditions import contraction
-from flwr_robustcomp.theory.research.trimmed_cubic import step_spread
+from flwr_robustcomp.theory.research.second_order import step_spread
 from scripts.theory import search
 from tests.support.claims.cubic import falls_by_cubic_steps, steps_of_unlike_nodes
 

@@ -54,7 +54,7 @@ def _train() -> list[float]:
 
 def _use_the_rest() -> None:
     """Call what that run does not."""
-    import flwr_robustcomp.strategies.old_api.protected_fit  # noqa: F401
+    import flwr_robustcomp.strategies.old_api.adapter  # noqa: F401
     from flwr_robustcomp.roster import load_roster
     from flwr_robustcomp.wire.flower import apps, grids, supernode
 

@@ -3,8 +3,8 @@
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
-from flwr_robustcomp.wire.arrays import array_of
 from flwr_robustcomp.wire.flower.containers import config_in, config_of, content_of, private_copy, record_of, records_in
+from flwr_robustcomp.wire.plain import array_of
 
 ARRAY = Array(np.arange(3.0))
 CONFIG = {"rate": 0.5, "layers": [1, 2]}

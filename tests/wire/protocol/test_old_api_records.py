@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.wire.protocol.old_api_records import array_names, named, numbers_of, stypes_from_text, stypes_to_text
+from flwr_robustcomp.wire.old_api_records import array_names, named, numbers_of, stypes_from_text, stypes_to_text
 
 STYPES = st.sampled_from(["robustcomp/drive/1", "robustcomp/non-zeros+drive/1", "numpy.ndarray", "robustcomp/drive/2"])
 
