@@ -31,7 +31,7 @@ class _Command(NamedTuple):
 
 _COMMANDS = {
     "trial": _Command("trial:trial_command", "Measure what the plugin does for your own Flower app.", "my-app --nodes 5"),
-    "demo": _Command("demo:demo_command", "Compare four strategies under attack, with an HTML report.", ""),
+    "demo": _Command("compare:demo_command", "Compare four strategies under attack, with an HTML report.", ""),
     "new": _Command("new:new_command", "Write a Flower app that uses the plugin.", "my-app --framework numpy"),
     "run": _Command("run:run", "Simulate one scenario.", "examples/scenario.toml --set rounds=20"),
     "compare": _Command(
@@ -40,26 +40,26 @@ _COMMANDS = {
         "examples/regression.toml --out out/regression",
     ),
     "report": _Command("report:report_command", "Make an HTML report of recorded runs.", "out/regression"),
-    "watch": _Command("watch:watch_command", "Follow a run in the browser or the terminal.", "out/regression"),
+    "watch": _Command("report:watch_command", "Follow a run in the browser or the terminal.", "out/regression"),
     "supernode": _Command(
         "supernode:supernode_command",
         "Run a SuperNode that imports an app's libraries once.",
         "--superlink 127.0.0.1:8000 --insecure",
         {"allow_extra_args": True, "ignore_unknown_options": True},
     ),
-    "roster": _Command("roster:roster_command", "Draft a roster from the sizes that nodes reported.", "records"),
+    "roster": _Command("sites:roster_command", "Draft a roster from the sizes that nodes reported.", "records"),
     "rollback": _Command(
-        "rollback:rollback_command", "Set a run back to an earlier round, without a node.", "checkpoints --to 19 --without 4711"
+        "checkpoints:rollback_command", "Set a run back to an earlier round, without a node.", "checkpoints --to 19 --without 4711"
     ),
     "sites": _Command("sites:sites_command", "Account for a run, site by site.", "records --out sites.csv"),
-    "export": _Command("export:export_command", "Write a run's model as a file.", "checkpoints model.safetensors --best"),
-    "reproduce": _Command("reproduce:reproduce_command", "Reproduce one of the paper's figures.", "figure1 --runs 2"),
+    "export": _Command("checkpoints:export_command", "Write a run's model as a file.", "checkpoints model.safetensors --best"),
+    "reproduce": _Command("compare:reproduce_command", "Reproduce one of the paper's figures.", "figure1 --runs 2"),
     "advise": _Command(
         "advise:advise_command", "Say which theorems cover a configuration.", "--nodes 200 --byzantine 20 --compressor l1-sign"
     ),
     "list": _Command("listing:list_command", "List attacks, compressors, defences, filters or problems.", "attacks"),
-    "compressors": _Command("compressors:compressors_command", "Measure every compressor.", "--dimension 10000"),
-    "doctor": _Command("doctor:doctor_command", "Show versions, compiled kernels, threads and GPUs.", ""),
+    "compressors": _Command("listing:compressors_command", "Measure every compressor.", "--dimension 10000"),
+    "doctor": _Command("listing:doctor_command", "Show versions, compiled kernels, threads and GPUs.", ""),
 }
 
 
