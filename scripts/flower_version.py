@@ -66,10 +66,10 @@ TOUCHES = (
     "tests/test_settings.py",
     # Each part of the default, on the lowest NumPy and without kernels.
     "tests/compressors/test_golden.py",
-    "tests/strategies/defence/test_default.py",
-    "tests/strategies/defence/test_inputs.py",
-    "tests/strategies/defence/test_response.py::test_the_default_and_the_strict_chain_have_the_stage",
-    "tests/strategies/root/test_root_witness.py",
+    "tests/defence/test_default.py",
+    "tests/defence/test_inputs.py",
+    "tests/defence/test_response.py::test_the_default_and_the_strict_chain_have_the_stage",
+    "tests/defence/root/test_root_witness.py",
     "tests/strategies/bits/test_auto_bits.py::test_a_pretrained_layer_folds_as_far_as_allowed_and_a_new_head_does_not",
     "tests/strategies/bits/test_below_one_bit.py::test_the_defence_and_the_root_drop_reversed_updates",
 )

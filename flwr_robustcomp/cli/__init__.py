@@ -49,7 +49,9 @@ _COMMANDS = {
     ),
     "roster": _Command("sites:roster_command", "Draft a roster from the sizes that nodes reported.", "records"),
     "rollback": _Command(
-        "checkpoints:rollback_command", "Set a run back to an earlier round, without a node.", "checkpoints --to 19 --without 4711"
+        "checkpoints:rollback_command",
+        "Set a run back to an earlier round, without a node.",
+        "checkpoints --to 19 --without 4711",
     ),
     "sites": _Command("sites:sites_command", "Account for a run, site by site.", "records --out sites.csv"),
     "export": _Command("checkpoints:export_command", "Write a run's model as a file.", "checkpoints model.safetensors --best"),

@@ -1,4 +1,4 @@
-"""The client side: `mods`, the `state` that they keep, Byzantine `attacks`, and `second_order` solvers."""
+"""The client side: `mods`, the `state` that they keep, Byzantine `attacks`, and the `research` algorithms."""
 
 from __future__ import annotations
 

@@ -63,7 +63,7 @@ class Update:
     is_step : bool
         Whether the payloads are the node's step. A research algorithm may send something else, such as a difference of steps.
     untouched : dict of str to IdleSlices
-        The slices of each quantised array that training has not changed, or that only decay (`packing.untouched`).
+        The slices of each quantised array that training has not changed, or that only decay (`packing.padding`).
     """
 
     message: Any

@@ -13,7 +13,7 @@ The format of a run stands in its line of ``cells.jsonl``, and the first two rel
 9. A deployment's starts, ends and rollbacks in ``events.jsonl``, a round's ``resumed`` and ``unattacked``, and the
    packages among a run's ``inputs``.
 10. A round's ``bytes_dense_ahead``.
-11. A round's ``node_neighbours``.
+11. A round's ``node_neighbours``. A digest has one part again, that of the bytes.
 
 What was never recorded stays absent, and the schema allows that. So rounds need no conversion.
 """

@@ -1,8 +1,8 @@
 """Convergence guarantees as functions: those of the paper's sections 4 to 6, and our extensions. Nothing here imports flwr.
 
 From the paper (Ghosh et al., 2020): `conditions` (the contraction factor delta that Theorems 1 and 2 require of a compressor),
-`error_floor` (their error floor) and `error_feedback` (Theorem 3). `coverage` checks a configuration against them, and `cost`
-counts its bytes.
+`error_floor` (their error floor) and `trimmed_feedback` (Theorem 3). `coverage` checks a configuration against them, and
+`advice` counts its bytes.
 
 Our extensions: `projection` (projecting compressors), `trimmed_feedback` (error feedback with Byzantine nodes),
 `spectral_filter`, `lag` (a compressed downlink), `research` (the research algorithms) and `privacy`.

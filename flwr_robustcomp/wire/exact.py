@@ -10,7 +10,7 @@ The ConfigRecord `RECORD` has up to six comma-separated strings. Their indices r
     Zero padding (`packing.padding`), in which the update is zero. Each item is ``array.axis.mask``: an index, an axis, and
     one bit for each position along that axis, in hexadecimal with the first bit highest.
 ``untouched``, ``decaying``
-    The slices that training has not changed, and those that only decay (`packing.untouched`), in the same form.
+    The slices that training has not changed, and those that only decay (`packing.padding`), in the same form.
 ``zeros``
     The masks of pruned arrays (`wire.zeros`).
 

@@ -28,7 +28,7 @@ EVERY_ZERO = "robustcomp/zeros/every"
 """A server lists this too if the app's own code reads the replies. Each changed array with any zero then has a mask."""
 
 UNTOUCHED_FORMAT = "robustcomp/untouched/1"
-"""That of a change's mask of untouched slices (`packing.untouched.write_slices`)."""
+"""That of a change's mask of untouched slices (`packing.padding.write_slices`)."""
 
 FIELD = "zeros"
 ARRAY = "robustcomp.zeros"

@@ -8,9 +8,13 @@ import numpy as np
 import torch
 
 from flwr_robustcomp import Aggregator, Filter
-from flwr_robustcomp.defence.default import STAGES
 from flwr_robustcomp.filters import MultiKrum
 from tests.releases.aggregators import PICKLED_AFTER, SHAPES, SIZES, updates
+
+try:
+    from flwr_robustcomp.defence.default import STAGES
+except ImportError:  # releases up to 1.0.0 run this file too
+    from flwr_robustcomp.strategies.defence.default import STAGES
 
 Stage = STAGES["reputation"].__base__
 

@@ -1,4 +1,4 @@
-"""Client mods: compression with error feedback, momentum, PAGE and differential privacy."""
+"""Client mods: compression with error feedback, momentum and differential privacy."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 Both coders write the same bytes. ANS is needed only for QSGD with more than 127 levels.
 
 The coder is ``AnsCoder`` of the ``constriction`` library (Bamler 2022): 32-bit words, a 64-bit state and 24-bit probabilities.
-The `ans` module is the fallback, and `encode_symbols` specifies the format. ANS is a bijection: if decoding all symbols
+Plain Python is the fallback, and `encode_symbols` specifies the format. ANS is a bijection: if decoding all symbols
 leaves the coder empty, the bytes were their only valid (canonical) encoding.
 """
 

@@ -409,7 +409,7 @@ def _is_average_with_idle_lines(before: Values, after: Values, axes: tuple[int, 
     An average that keeps the share c takes in (1 - c) times new values, so its active lines move about as far as they decay,
     whatever c is. Under weight decay, the lines that train move far more. Nothing ever corrects an idle line's direction, so
     even the noise of rounding its own decay would add up without limit. A noisier average looks like a layer under weight
-    decay. It is rounded, and `untouched.decaying_slices` keeps that noise out of the server's model.
+    decay. It is rounded, and `padding.decaying_slices` keeps that noise out of the server's model.
     """
     starts, offsets = _line_places(after.shape, axes)
     candidates = starts

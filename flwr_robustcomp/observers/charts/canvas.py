@@ -356,7 +356,7 @@ def escaped(value: Any) -> Any:
 
 
 def drawing(spec: Spec, *, width: int = 560) -> str:
-    """Render a chart as SVG without a browser. Colours remain CSS variables, which `palette.printed` resolves.
+    """Render a chart as SVG without a browser. Colours remain CSS variables, which `printed` resolves.
 
     Raises `ConfigurationError` if vl-convert-python, from the extra ``simulation``, is not installed.
     """

@@ -1,7 +1,7 @@
 """Vega-Lite specifications of line charts, scatter plots and node-by-round grids.
 
-Each function takes plain data and returns JSON. A page renders it with `vegaEmbed` (see `library`); `drawing` needs no browser.
-Colours are CSS variables, so the page must include the `style_sheet` of `palette`. A chart is as wide as its container.
+Each function takes plain data and returns JSON. A page renders it with `vegaEmbed` (see `canvas`); `drawing` needs no browser.
+Colours are CSS variables, so the page must include the `style_sheet` of `canvas`. A chart is as wide as its container.
 
 Examples
 --------

@@ -48,7 +48,7 @@ RoundRecord = dict[str, Any]
 - ``best_so_far`` if the server keeps the round's model as the best, and ``rolled_back`` in the first round after a rollback.
 - If an app's nodes evaluate: ``sites``, ``site_examples`` and ``site.NAME``, lists with an entry for each of these nodes.
 
-A simulation's record depends only on its scenario; machine-dependent data go to other files (`cost`, `provenance`). A
+A simulation's record depends only on its scenario; machine-dependent data go to other files (`provenance`). A
 deployment's record adds ``kept_nodes``, ``late`` (nodes with no reply in time and no earlier update to reuse), ``arrived``
 (each node's reply time) and ``seconds`` (each phase's duration). Its ``norms`` are grouped into ``kept`` and ``trimmed``.
 By node, it has ``node_bytes`` (up and down), ``dropped_by`` (the stage), ``node_privacy`` (epsilon and delta),

@@ -119,7 +119,7 @@ class Sent:
     packed : tuple of (Compressor, Payload)
         The compressor and payload of each of these Arrays.
     base : Tensor, shape (d,), or None
-        The server's EF21 estimate of this node's update. The payload is then the difference from it (`protocol.ef21_estimate`).
+        The server's EF21 estimate of this node's update. The payload is then the difference from it (`wire.ef21`).
     named : Estimate or None
         The identifier of that estimate.
     """

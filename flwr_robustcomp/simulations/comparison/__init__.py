@@ -1,6 +1,6 @@
 """Comparisons: `robustcomp compare` and `robustcomp compressors`.
 
-`compare` runs suites, and `summary` tabulates the results. `compressor_table` benchmarks every compressor.
+`compare` runs suites, and tabulates the results. `compressor_table` benchmarks every compressor.
 Builds on `runs`, `records`, `scenario` and `problems`.
 """
 

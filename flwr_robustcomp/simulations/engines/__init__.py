@@ -1,8 +1,8 @@
 """Simulation engines: Flower Grids that host the nodes.
 
-`in_process_grid` runs all nodes in this process. `ray_grid` distributes them over Ray actors, `ray_session` starts and stops
-Ray, and `ray_workers` checks a cluster's machines. `shard` hosts a process's nodes, and uses `batch` to compute many replies at
-once. Both Grids give the same results as `flwr run`. Builds on `scenario`, `attacks` and `problems`.
+`grid` hosts nodes in this process, and uses `batch` to compute many replies at once. `ray_grid` distributes them over Ray
+actors, `ray_session` starts and stops Ray, and `ray_workers` checks a cluster's machines.
+Both Grids give the same results as `flwr run`. Builds on `scenario`, `attacks` and `problems`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Reproduction of the paper's figures, for `robustcomp reproduce`.
 
-`figures` has figures 1 to 3 (regression), `figure4` the network on MNIST, and `step_size` chooses the step sizes that the paper
-omits. `plots` draws the curves. Builds on `comparison`, `runs`, `records` and `scenario`.
+`figures` has figures 1 to 3 (regression), and chooses the step sizes that the paper omits. `figure4` has the network on
+MNIST. Builds on `comparison`, `runs`, `records` and `scenario`.
 """
 
 from __future__ import annotations

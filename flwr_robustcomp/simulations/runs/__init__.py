@@ -1,6 +1,6 @@
 """Running scenarios: `run` executes one, and `sweep` executes many, with recording and resumption; `ray_sweep` in parallel.
 
-`reuse` checks a recorded run before a sweep takes it. Builds on `app`, `engines`, `records` and `scenario`.
+Builds on `app`, `engines`, `records` and `scenario`.
 """
 
 from __future__ import annotations

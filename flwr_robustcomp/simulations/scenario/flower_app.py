@@ -76,7 +76,7 @@ class FlowerApp(BaseModel):
     metric : str
         The evaluation metric to compare; chosen by its name if empty.
     digest, label, better, dimension
-        Set by `apps.survey.resolve`. In order: a hash of the app's files (to rerun an edited app), the metric's name in
+        Set by `apps.run.resolve`. In order: a hash of the app's files (to rerun an edited app), the metric's name in
         records, whether lower or higher is better, and the model's size.
     config_digest : str
         Also set there, when the values of both configs become ``"<hidden>"``: a slow hash of them all, salted with the path.

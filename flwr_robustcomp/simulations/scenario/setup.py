@@ -57,8 +57,7 @@ from flwr_robustcomp.simulations.attacks import ATTACKS, BoxedBackdoor, Collusio
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, SizeClaim
 from flwr_robustcomp.simulations.attacks.base import AttackerData, Model
 from flwr_robustcomp.simulations.attacks.server_copy import ServerCopy
-from flwr_robustcomp.simulations.problems import PROBLEMS, Classification, Problem, Relabel, hub, sources
-from flwr_robustcomp.simulations.problems import logistic_regression as tables
+from flwr_robustcomp.simulations.problems import PROBLEMS, Classification, Problem, Relabel, hub, logistic_regression, sources
 from flwr_robustcomp.simulations.problems.base import RootedProblem, StampedProblem, true_labels
 from flwr_robustcomp.simulations.scenario.baselines import as_in_an_app, expects_attackers, runs_alone
 from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
@@ -216,7 +215,7 @@ def make_problem(scenario: Scenario) -> Problem:
 
 def forget_problems() -> None:
     """Empty the caches of problems and of their data, after a file has changed."""
-    for cached in (_problem, _setup, sources._load, hub.load_hub, tables.load_table):
+    for cached in (_problem, _setup, sources._load, hub.load_hub, logistic_regression.load_table):
         cached.cache_clear()
 
 

@@ -43,8 +43,7 @@ from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.receiver import models_in
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.wire.flower import LOG, private_copy, with_content
-from flwr_robustcomp.wire.flower import strategies as means
-from flwr_robustcomp.wire.flower.strategies import CHECK, has_check
+from flwr_robustcomp.wire.flower.strategies import CHECK, has_check, shortcut
 from flwr_robustcomp.wire.npy import record_of
 
 if TYPE_CHECKING:
@@ -400,7 +399,7 @@ class StrategyAdapter:
         replies.extend(decoded_replies.without_model())
         if self.wrapper is None:
             replies.extend(decoded_replies.errors())
-        with self._hooks({"train_metrics_aggr_fn": sum_up}, replies), means.shortcut(decoded_replies.mean):
+        with self._hooks({"train_metrics_aggr_fn": sum_up}, replies), shortcut(decoded_replies.mean):
             result: Aggregate = self._run(self.method, server_round, replies)
         return result
 

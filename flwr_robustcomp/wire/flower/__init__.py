@@ -9,10 +9,10 @@ These are all the patches that a client or a server applies to Flower:
 ======================  ========================================  ==============================================================
 Where                   What it replaces                          What it guards
 ======================  ========================================  ==============================================================
-`noise`                 NumPy's global generator in the wrappers  Privacy: noise that can be drawn again can be subtracted.
-`clipping`              the adaptive clipping norm, for one call  Privacy: the noise must fit the norm that clipped the updates.
-`means.shortcut`        FedAvg's weighted mean                    Memory: an override that passes all replies on decodes none.
-`means.CHECK`           FedAvg's check of replies, for one call   The run: one reply with other metrics would end it.
+`privacy`               NumPy's global generator in the wrappers  Privacy: noise that can be drawn again can be subtracted.
+`privacy`               the adaptive clipping norm, for one call  Privacy: the noise must fit the norm that clipped the updates.
+`strategies.shortcut`   FedAvg's weighted mean                    Memory: an override that passes all replies on decodes none.
+`strategies.CHECK`      FedAvg's check of replies, for one call   The run: one reply with other metrics would end it.
 `allow_time_to_end`     the timeout of a ClientApp's exit         A node's state, which is lost if its upload is cut off.
 `size_mod`              the count in `arrays_size_mod`            The run: that mod raises on a packed scalar.
 `commands`              how a SuperNode begins a task             Only under `robustcomp supernode`, which exists for this.
