@@ -19,22 +19,6 @@ from flwr_robustcomp._internal.signatures import annotations_of, signature_of, t
 from flwr_robustcomp.construction import constructing
 from flwr_robustcomp.errors import ConfigurationError, MissingParameterError, UnknownKeyError, did_you_mean
 
-__all__ = [
-    "Base",
-    "Component",
-    "beside",
-    "build",
-    "described",
-    "find_subclass",
-    "flatten",
-    "one_line",
-    "parameters_of",
-    "resolve",
-    "unaliased",
-    "unflatten",
-    "with_defaults",
-]
-
 T = TypeVar("T")
 
 Base = type | tuple[type, ...] | None

@@ -36,7 +36,6 @@ from flwr_robustcomp.wire.flower import LOG, OldApiStrategy
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
 
-__all__ = ["check_stock", "configured_strategy"]
 
 _METRICS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn")
 _OLD_OPTIONS = ("initial_parameters", "evaluate_fn", "on_fit_config_fn", "on_evaluate_config_fn")

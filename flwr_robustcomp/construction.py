@@ -16,8 +16,6 @@ from typing import Any, Generic, TypeVar
 
 from flwr_robustcomp.randomness import isolated_globals
 
-__all__ = ["ANY_CLASS", "constructed", "constructing", "copied", "replaced"]
-
 T = TypeVar("T")
 
 ANY_CLASS = object()

@@ -9,8 +9,6 @@ import torch
 
 from flwr_robustcomp.errors import require
 
-__all__ = ["leaked", "noise_for", "privacy_spent"]
-
 _STEPS = 200
 """The maximum number of bisection steps, more than double precision needs."""
 

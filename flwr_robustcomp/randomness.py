@@ -21,35 +21,6 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch, torch_is_loaded
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = [
-    "Sampler",
-    "check_global_random_state",
-    "detach_sampler",
-    "forked_torch",
-    "generator",
-    "global_random_state",
-    "hashed_places",
-    "integer_gaussians",
-    "isolated_globals",
-    "random_signs",
-    "reseed_global_generators",
-    "restored_sampler",
-    "rewinder",
-    "sampler_state",
-    "sampling_from",
-    "secret_gaussians",
-    "secret_seed",
-    "secret_token",
-    "seed_globals",
-    "seeded_globals",
-    "seeded_python",
-    "seeded_torch",
-    "set_global_random_state",
-    "signs_seed",
-    "splitmix64",
-    "torch_random_state",
-]
-
 Sampler = random.Random
 """The kind of generator with which Flower samples nodes."""
 

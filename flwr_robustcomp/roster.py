@@ -19,8 +19,6 @@ from flwr_robustcomp._internal.user_files import parse_toml, user_path
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable, require, require_one_of
 
-__all__ = ["PARTITION", "Roster", "RosterSource", "Site", "fingerprint", "is_inline", "load_roster", "node_key", "quoted"]
-
 RosterSource = Mapping[Any, Mapping[str, Any]] | str | Path
 """The operator's list of nodes: ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, inline TOML, or a file path."""
 

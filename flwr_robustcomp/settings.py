@@ -19,21 +19,17 @@ from pydantic import field_validator, model_validator
 
 from flwr_robustcomp.clients.mods.configured import TABLE, ClientSettings, configured_mod
 from flwr_robustcomp.component import Component, build, parameters_of
+from flwr_robustcomp.compressors.packing import reported_norm
 from flwr_robustcomp.construction import replaced
-from flwr_robustcomp.defence.default import WITNESS, names_in
+from flwr_robustcomp.defence.default import WITNESS
+from flwr_robustcomp.defence.stages import names_in
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.roster import is_inline
 from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import SHARE
 from flwr_robustcomp.strategies.names import spelled_out
-from flwr_robustcomp.strategies.registry import (
-    STEPS,
-    STRATEGIES,
-    build_strategy,
-    find_strategy,
-    reported_norm,
-)
+from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, build_strategy, find_strategy
 from flwr_robustcomp.wire.downlink import DOWNLINKS, Downlink
 from flwr_robustcomp.wire.flower import LOG
 

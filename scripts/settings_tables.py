@@ -20,7 +20,8 @@ from flwr_robustcomp import clients, compressors, filters, stages, strategies
 from flwr_robustcomp.clients.attacks import ATTACK_MODS
 from flwr_robustcomp.component import Component, parameters_of
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Choice, Compressor
-from flwr_robustcomp.defence.default import STAGES
+from flwr_robustcomp.defence.default import DEFENCE
+from flwr_robustcomp.defence.stages import STAGES
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.simulations import Scenario, attacks, problems
@@ -32,7 +33,6 @@ from flwr_robustcomp.strategies import Arrivals, Policy, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import _RANGES, FLOWER_STRATEGIES, NEED_CLIENTS
 from flwr_robustcomp.strategies.names import ALIASES
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.wire.downlink import DOWNLINKS
 
 __all__ = ["PAGES", "TABLES", "descriptions", "written"]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from flwr.app import ConfigRecord, Message, RecordDict
 
-from flwr_robustcomp.clients.attacks.labels import LABEL_RECORD
+from flwr_robustcomp.clients.node import LABEL_RECORD
 from flwr_robustcomp.clients.training_data import poison_of
 from flwr_robustcomp.component import Component, build, flatten, unflatten
 from flwr_robustcomp.compressors import COMPRESSORS, QSGD, ByName, ByShape, Drive, Identity, LowRank, TopK

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
+from flwr_robustcomp.defence.default import DEFENCE
 from flwr_robustcomp.strategies import ByzFL, Outcome, Round
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
 VARIANTS: dict[str, dict[str, Any]] = {
     "without-sizes": {"weighting": "equal"},

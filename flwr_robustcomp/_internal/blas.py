@@ -13,8 +13,6 @@ from collections.abc import Iterator
 import numpy as np  # noqa: F401 - loads the library
 from threadpoolctl import ThreadpoolController
 
-__all__ = ["one_blas_thread"]
-
 
 @contextlib.contextmanager
 def one_blas_thread() -> Iterator[None]:

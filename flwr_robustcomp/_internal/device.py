@@ -11,8 +11,6 @@ from contextlib import AbstractContextManager, nullcontext
 
 from flwr_robustcomp._internal.lazy import torch, torch_is_loaded
 
-__all__ = ["on_cpu"]
-
 
 def on_cpu() -> AbstractContextManager[object]:
     """Return a context that makes the CPU torch's default device. Never use it around an app's training or callbacks."""

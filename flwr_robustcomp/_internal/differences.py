@@ -7,8 +7,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from flwr_robustcomp.errors import printable
 
-__all__ = ["array_differences"]
-
 Arrays = Mapping[str, Sequence[int]] | Iterable[str]
 """A model's shapes by name, or only its names."""
 

@@ -15,19 +15,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, cast
 
-__all__ = [
-    "PRIVATE_FILE",
-    "PRIVATE_FOLDER",
-    "files_below",
-    "foreign_link",
-    "make_private",
-    "open_own",
-    "open_regular",
-    "replace_file",
-    "replacing",
-    "sync_folder",
-]
-
 # Flags that a platform lacks become 0: Windows has neither of the first two, and only Windows has the third.
 _NO_FOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
 _NO_WAIT: int = getattr(os, "O_NONBLOCK", 0)

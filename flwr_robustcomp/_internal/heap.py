@@ -7,8 +7,6 @@ import functools
 import gc
 import sys
 
-__all__ = ["freeze_imports", "is_huge", "trim_heap"]
-
 _LARGE = 1 << 25
 """From so many bytes on, glibc takes new pages for a block although it has enough freed ones."""
 

@@ -13,8 +13,6 @@ import site
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-__all__ = ["RAY_RESOURCES", "RAY_VARIABLES", "local_ray_environment", "with_variables"]
-
 RAY_VARIABLES = {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # despite the name, it means loopback on every system
     "RAY_USAGE_STATS_ENABLED": "0",

@@ -9,8 +9,6 @@ from torch import Tensor
 
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["logits_of"]
-
 
 def logits_of(output: Any) -> Tensor:
     """Return a tensor as it is, the ``logits`` of a mapping or an object, as from Hugging Face, or a tuple's first entry."""

@@ -15,8 +15,6 @@ from typing import Any
 
 from flwr_robustcomp.errors import require
 
-__all__ = ["KINDS", "SIGNS", "better_of", "is_loss", "kind_of", "main_metrics", "numbers_in", "sign_of", "with_sign"]
-
 SIGNS = {"higher": 1, "lower": -1}
 
 _SCORES = (

@@ -6,8 +6,6 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["Replace", "with_ids"]
-
 Replace = Callable[[int], int]
 """Returns the id that takes the place of a number, which is mostly the number itself."""
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import math
 from typing import TypeGuard
 
-__all__ = ["is_number"]
-
 
 def is_number(value: object) -> TypeGuard[float]:
     """Whether a setting is a finite integer or float; a bool is neither."""

@@ -6,8 +6,6 @@ import operator
 from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
-__all__ = ["OneSlot"]
-
 T = TypeVar("T")
 
 

@@ -8,8 +8,6 @@ import shlex
 import sys
 from collections.abc import Mapping
 
-__all__ = ["shell_command"]
-
 _PLAIN = re.compile(r"[\w+=:./\\-]+")
 
 

@@ -13,8 +13,6 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-__all__ = ["annotations_of", "signature_of", "type_hints"]
-
 _SIGNATURE_OPTIONS: dict[str, Any] = {}
 _ANNOTATION_OPTIONS: dict[str, Any] = {}
 if sys.version_info >= (3, 14):

@@ -17,19 +17,6 @@ from pathlib import Path
 from flwr_robustcomp._internal.user_files import decode_text, read_bytes, user_path
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable
 
-__all__ = [
-    "Table",
-    "bare_numbers",
-    "column_key",
-    "csv_text",
-    "is_missing",
-    "is_number",
-    "non_numbers",
-    "plain_text",
-    "read_table",
-    "read_text",
-]
-
 _DELIMITERS = "\t;|,"
 """Candidate delimiters in order of preference. The comma is last because it may also be the decimal mark."""
 

@@ -17,20 +17,6 @@ from typing import IO, Any
 from flwr_robustcomp._internal.files import open_regular
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = [
-    "COMPRESSED",
-    "MAX_NESTING",
-    "SIGNATURES",
-    "ZIP",
-    "check_unpacked",
-    "decode_text",
-    "decompressed",
-    "parse_toml",
-    "plain_name",
-    "read_bytes",
-    "user_path",
-]
-
 COMPRESSED = (".gz", ".bz2", ".xz", ".zip")
 
 SIGNATURES = {"gzip": rb"\x1f\x8b", "bz2": rb"BZh\d1AY&SY", "lzma": rb"\xfd7zXZ"}

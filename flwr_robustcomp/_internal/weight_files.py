@@ -9,8 +9,6 @@ from typing import Any
 
 import numpy as np
 
-__all__ = ["SUFFIXES", "read_weights"]
-
 SUFFIXES = (".safetensors", ".npz")
 
 

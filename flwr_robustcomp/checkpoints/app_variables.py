@@ -23,8 +23,6 @@ from flwr_robustcomp.strategies.flower.builtin import is_of_the_app, is_overridd
 from flwr_robustcomp.strategies.protected import Protected
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["AppVariables", "layer_names"]
-
 _NOT_THE_APPS = ("server-round", "accountant", "_pending_events")
 """The round's number in a config, and what a privacy wrapper changes in place, which has records of its own."""
 

@@ -14,14 +14,11 @@ from flwr.serverapp.strategy import Result, Strategy
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.app_variables import AppVariables
 from flwr_robustcomp.checkpoints.experiment import settings_of
-from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates
 from flwr_robustcomp.checkpoints.run import CheckpointedRun, Options
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.flower.stateful import stateful
 from flwr_robustcomp.wire.flower import LOG
-
-__all__ = ["Checkpointed", "KeepsNodeStates"]
 
 _SECOND = ("path", "run", "every", "keep", "accept", "app_state", "note", "notes")
 """The attributes of `Checkpointed` that give way to the strategy's of the same name."""

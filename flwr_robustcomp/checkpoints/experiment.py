@@ -24,8 +24,6 @@ from flwr_robustcomp.strategies.flower.builtin import is_user_code, layers_of
 from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.registry import OURS
 
-__all__ = ["STRUCTURE", "Experiment", "changes_since", "differences", "differing", "experiment_of", "refusal", "settings_of"]
-
 _NOT_COMPARED = ("seed", "roster")  # the checkpoint restores the first, and node ids change the second
 
 

@@ -21,8 +21,6 @@ from flwr_robustcomp.strategies.progress.tracker import ProgressState
 from flwr_robustcomp.strategies.state import from_records
 from flwr_robustcomp.wire.npy import write_npz, write_safetensors
 
-__all__ = ["Exported", "export_model"]
-
 _WRITERS: dict[str, Callable[[ArrayRecord, Path], None]] = {".safetensors": write_safetensors, ".npz": write_npz}
 
 

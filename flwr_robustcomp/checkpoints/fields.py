@@ -7,8 +7,6 @@ from typing import Any, TypeVar
 
 from flwr_robustcomp.errors import ConfigurationError, printable
 
-__all__ = ["damaged", "field", "key_number", "typed", "whole"]
-
 _T = TypeVar("_T", dict[str, Any], list[Any], str)
 _NAMES: dict[type[Any], str] = {dict: "an object", list: "a list", str: "a string"}
 

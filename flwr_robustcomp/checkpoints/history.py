@@ -18,8 +18,6 @@ from flwr_robustcomp.checkpoints.fields import damaged, field, typed, whole
 from flwr_robustcomp.checkpoints.records import describe, rebuild
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["HISTORIES", "HISTORY_FILE", "Entry", "Mark", "append_history", "has_training", "read_history"]
-
 HISTORY_FILE = "checkpoint.jsonl"
 """Name of the append-only file of per-round metrics in a checkpoint's folder."""
 

@@ -22,24 +22,6 @@ from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.strategies.observer import EVENTS_FILE
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = [
-    "KeptRounds",
-    "advising_rollback",
-    "command_line",
-    "copy_aside",
-    "copy_file",
-    "earlier_snapshot",
-    "latest_by",
-    "link_file",
-    "most_promised",
-    "newest_whole",
-    "note_rollback",
-    "read_latest",
-    "root_of",
-    "seen_from",
-    "thinned",
-]
-
 
 @dataclass(frozen=True)
 class KeptRounds:

@@ -17,8 +17,6 @@ from flwr_robustcomp._internal.files import PRIVATE_FILE, PRIVATE_FOLDER, open_o
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["LOCK_FILE", "locked"]
-
 LOCK_FILE = "checkpoint.lock"
 """Name of the lock file in a checkpoint's folder. It holds the id of the locking process."""
 

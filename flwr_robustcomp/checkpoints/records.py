@@ -10,8 +10,6 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from flwr_robustcomp.checkpoints.fields import field, typed, whole
 
-__all__ = ["describe", "rebuild"]
-
 _KINDS: dict[str, type[ArrayRecord] | type[MetricRecord] | type[ConfigRecord]] = {
     "arrays": ArrayRecord,
     "metrics": MetricRecord,

@@ -32,17 +32,6 @@ from flwr_robustcomp.strategies.protected import Protected
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.privacy import SPENT_RECORD
 
-__all__ = [
-    "AGGREGATE",
-    "EARLIER_MODELS",
-    "KeepsNodeStates",
-    "Replay",
-    "Resumption",
-    "find_resumption",
-    "name_of",
-    "restore_strategy",
-]
-
 
 @runtime_checkable
 class KeepsNodeStates(Protocol):

@@ -26,8 +26,6 @@ from flwr_robustcomp.roster import node_key
 from flwr_robustcomp.strategies.nodes.directory import Exclusion, KnownSites
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["Position", "Rollback", "amend", "roll_back", "tidy_up"]
-
 _RECORD = "rollback"
 
 Alias = Annotated[str, Field(min_length=1)]

@@ -67,8 +67,6 @@ from flwr_robustcomp.strategies.report import RolledBack, RunId
 from flwr_robustcomp.wire.flower import LOG, start_options
 from flwr_robustcomp.wire.flower.grids import grids_in, has_superlink
 
-__all__ = ["CheckpointedRun", "Options"]
-
 _OF_A_ROUND = ("configure_train", "aggregate_train", "configure_evaluate", "aggregate_evaluate", "summary")
 _CONFIGS = ("train_config", "evaluate_config")
 

@@ -20,8 +20,6 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.migrations.checkpoint import stored_settings, upgrade_checkpoint
 from flwr_robustcomp.migrations.defaults import Release
 
-__all__ = ["CHECKPOINT_FILE", "Members", "Snapshot", "model_in", "read_settings", "read_snapshot", "write_snapshot"]
-
 _ENCRYPTED = 0x1
 
 

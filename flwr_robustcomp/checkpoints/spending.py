@@ -24,8 +24,6 @@ from flwr_robustcomp.wire.privacy import REPLIES_RECORD, SPENT_RECORD
 if TYPE_CHECKING:
     from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates
 
-__all__ = ["PrivacyLedger", "carry_spending", "ledger_path", "open_ledger"]
-
 
 class _Spending(BaseModel, frozen=True):
     """The content of the ledger."""

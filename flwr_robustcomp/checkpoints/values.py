@@ -30,20 +30,6 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.strategies.flower.builtin import is_of_the_app
 from flwr_robustcomp.strategies.flower.hooks import is_hook
 
-__all__ = [
-    "MAPPINGS",
-    "Decoder",
-    "Encoder",
-    "Origins",
-    "driven_by",
-    "has_state_dict",
-    "is_mutable",
-    "is_plain_class",
-    "is_stateless",
-    "memory_of",
-    "references",
-]
-
 MAPPINGS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, ArrayRecord, ConfigRecord, MetricRecord, RecordDict)}
 """The mappings that a checkpoint constructs without arguments, by name."""
 

@@ -27,8 +27,6 @@ from flwr_robustcomp.theory.advice import Advice, advise
 from flwr_robustcomp.theory.catalogue import label
 from flwr_robustcomp.theory.coverage import Coverage, shortfall
 
-__all__ = ["advise_command"]
-
 _MAX_FILTERED_NODES = 10_000
 """The node limit with ``--filters`` or ``--rule``, because the filters are tried on a Gram matrix of all nodes."""
 

@@ -12,8 +12,6 @@ from flwr_robustcomp.checkpoints.export import export_model
 from flwr_robustcomp.cli.console import say
 from flwr_robustcomp.errors import printable
 
-__all__ = ["export_command", "rollback_command"]
-
 
 def export_command(
     folder: Annotated[Path, typer.Argument(help="The folder of Checkpointed.")],

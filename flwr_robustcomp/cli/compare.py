@@ -39,8 +39,6 @@ if TYPE_CHECKING:
     from flwr_robustcomp.simulations.runs.sweep import Reuse
     from flwr_robustcomp.simulations.scenario.suite import Group, SuiteCell
 
-__all__ = ["compare_command", "demo_command", "reproduce_command"]
-
 
 def compare_command(
     suites: Annotated[list[Path], typer.Argument(help="Suites as TOML, run together.")],
@@ -145,7 +143,8 @@ def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> 
 
 
 def _table(finding: Finding, byzantine: int, attack: str) -> Table:
-    from flwr_robustcomp.simulations.comparison.compare import format_metric, format_seconds
+    from flwr_robustcomp.observers.records.record import format_metric
+    from flwr_robustcomp.simulations.comparison.compare import format_seconds
     from flwr_robustcomp.simulations.records.caveats import MARK
 
     nodes, timed = finding.nodes, any(row.seconds is not None for row in finding.rows)

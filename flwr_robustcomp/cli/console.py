@@ -32,32 +32,6 @@ if TYPE_CHECKING:
     from flwr_robustcomp.simulations.runs.sweep import Finished
     from flwr_robustcomp.simulations.scenario import Scenario
 
-__all__ = [
-    "BOARD",
-    "CONFIGURATION",
-    "DRY_RUN",
-    "FAILED",
-    "QUIET",
-    "SET",
-    "VERBOSE",
-    "Bar",
-    "Command",
-    "assignments",
-    "at_least",
-    "checking",
-    "cores",
-    "end_quickly",
-    "fail",
-    "import_from_here",
-    "interruptible",
-    "number",
-    "out",
-    "say",
-    "speak",
-    "substitute_missing_characters",
-    "telling",
-    "toml_value",
-]
 
 _HANDLER = "robustcomp.substitute"
 _SUBSTITUTES = {
@@ -201,7 +175,7 @@ def _speak_again() -> None:
 
 def telling(name: Callable[[Scenario], str], *, verbose: bool) -> Finished:
     """Return a callback that prints each finished run's name and final metric; it prints nothing unless ``verbose``."""
-    from flwr_robustcomp.simulations.comparison.compare import format_metric
+    from flwr_robustcomp.observers.records.record import format_metric
 
     def finished(scenario: Scenario, record: RoundRecord) -> None:
         from flwr_robustcomp.simulations.scenario.setup import metric_of

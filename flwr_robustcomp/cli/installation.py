@@ -13,8 +13,6 @@ from urllib.request import url2pathname
 
 from flwr_robustcomp._internal.shell import shell_command
 
-__all__ = ["flower_run", "or_example", "requirement", "shipped"]
-
 
 def shipped(path: str | Path) -> Path:
     """Locate a repository file that ships with the package: in the installed wheel (see hatch_build.py), or in the clone."""

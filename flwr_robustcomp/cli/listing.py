@@ -18,8 +18,6 @@ from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.console import QUIET, Bar, speak
 from flwr_robustcomp.errors import ConfigurationError, require_one_of
 
-__all__ = ["KINDS", "compressors_command", "doctor_command", "findings", "list_command", "package_version"]
-
 
 def _attacks() -> dict[str, str]:
     from flwr_robustcomp.simulations.attacks import ATTACKS

@@ -16,8 +16,6 @@ from flwr_robustcomp.cli.installation import flower_run, requirement, shipped
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.wire.flower import flower_version
 
-__all__ = ["FRAMEWORKS", "new_command"]
-
 FRAMEWORKS = {"pytorch": "examples/quickstart-robust", "numpy": "examples/apps/numpy/robust"}
 """The example app that `robustcomp new` copies as its template, by ML framework."""
 

@@ -17,8 +17,6 @@ from flwr_robustcomp.errors import ConfigurationError
 if TYPE_CHECKING:
     from flwr_robustcomp.observers.watch.watched import Watched
 
-__all__ = ["report_command", "watch_command"]
-
 
 def report_command(
     folder: Annotated[Path, typer.Argument(help="Folder that compare, run or reproduce wrote to.")],

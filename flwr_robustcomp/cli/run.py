@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from flwr_robustcomp.observers.records.round_record import Volume
     from flwr_robustcomp.simulations.scenario import Scenario
 
-__all__ = ["run"]
 
 _PADDED_WIDTH = 110
 """The columns that the table of rounds needs with padding. In a narrower terminal, rich would cut its numbers short."""
@@ -59,10 +58,10 @@ def run(
     """Run a simulation."""
     from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
     from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves, simulating
-    from flwr_robustcomp.observers.records.record import Recorder
+    from flwr_robustcomp.observers.records.record import Recorder, format_metric
     from flwr_robustcomp.observers.records.round_record import volume
     from flwr_robustcomp.observers.records.tensorboard import tensorboard
-    from flwr_robustcomp.simulations.comparison.compare import format_metric, format_seconds
+    from flwr_robustcomp.simulations.comparison.compare import format_seconds
     from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
     from flwr_robustcomp.simulations.records.caveats import caveats_of
     from flwr_robustcomp.simulations.records.first_round import Probe
@@ -218,7 +217,8 @@ def _traffic(volume: Volume) -> str:
 
 def _rounds_table(metric: str, records: list[RoundRecord]) -> Table:
     """Return a table of about ten evenly spaced rounds of a run: the metric, kept and dropped updates, and traffic."""
-    from flwr_robustcomp.simulations.comparison.compare import format_metric, format_seconds
+    from flwr_robustcomp.observers.records.record import format_metric
+    from flwr_robustcomp.simulations.comparison.compare import format_seconds
 
     table = Table("round", metric, "kept", "trimmed", "rejected", "threshold", "delta", "bytes up", "bytes down")
     if timed := records[-1].get("virtual_seconds") is not None:

@@ -25,8 +25,6 @@ from flwr_robustcomp.observers.records.state import RunState, read_runs
 from flwr_robustcomp.roster import PARTITION, quoted
 from flwr_robustcomp.wire.privacy import Spent
 
-__all__ = ["roster_command", "sites_command"]
-
 _UNKNOWN = "-"
 
 

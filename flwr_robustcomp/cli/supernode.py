@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import typer
 
-__all__ = ["supernode_command"]
-
 
 def supernode_command(context: typer.Context) -> None:
     """Run flower-supernode, but import an app's libraries once instead of for each message.

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from flwr_robustcomp.simulations.scenario import Scenario
     from flwr_robustcomp.simulations.trial.plan import Stage, Trial
 
-__all__ = ["trial_command"]
 
 _WORTH_RAY = 60.0
 """The estimated total seconds above which simulations run in parallel by default. Below it, starting Ray does not pay."""

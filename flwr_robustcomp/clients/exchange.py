@@ -28,8 +28,6 @@ from flwr_robustcomp.wire.old_api_records import FIT_MODEL
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Exchange", "TrainingMod", "allow_time_to_save", "chosen_keys"]
-
 
 def chosen_keys(request: RecordDict, reply: RecordDict) -> tuple[str, str] | None:
     """Return the key of the model that a reply's label names, and that of the trained one; None if the keys alone must tell."""

@@ -48,8 +48,6 @@ from flwr_robustcomp.wire.npy import stored_bytes
 from flwr_robustcomp.wire.old_api_records import EVALUATE_MODEL, FIT_MODEL
 from flwr_robustcomp.wire.shared import shared_record
 
-__all__ = ["ARRAYS", "Received", "Unreadable", "bundle_reply", "reads_bundles", "receive", "with_arrays", "with_model"]
-
 ARRAYS = "robustcomp.replica.arrays"
 """Name of the ArrayRecord in `Context.state` with the node's copy of the global model, whose version is stored separately."""
 

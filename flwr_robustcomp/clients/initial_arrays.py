@@ -27,8 +27,6 @@ from flwr_robustcomp.wire.downlink.records import reference_digest, reference_di
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.npy import record_of
 
-__all__ = ["Lacking", "resolved", "warn_if_unused"]
-
 _RUN_SETTING = "robustcomp.downlink.initial_arrays"
 
 _Source = Callable[[], Iterable[Any]]

@@ -13,8 +13,6 @@ from torch.nn import functional
 
 from flwr_robustcomp.errors import ConfigurationError, require
 
-__all__ = ["Loss", "logit_adjusted_loss", "logit_offsets"]
-
 Loss = Callable[[Tensor, Tensor], Tensor]
 """Gives the mean loss of a batch from its logits and labels, as `torch.nn.CrossEntropyLoss` does."""
 

@@ -12,21 +12,6 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire import choice
 from flwr_robustcomp.wire.flower import SERVER_NODE_ID
 
-__all__ = [
-    "CLIPPING_NORM",
-    "LABEL_RECORD",
-    "array_records",
-    "check_sender",
-    "clipping_norm",
-    "is_training",
-    "model_keys",
-    "only_arrays",
-    "partition_of",
-    "report_delta",
-    "round_of",
-    "seed_of",
-]
-
 LABEL_RECORD = "robustcomp.labels"
 """Name of the ConfigRecord through which a label attack passes its parameters to the training function."""
 

@@ -8,8 +8,6 @@ from pathlib import Path
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.errors import UnknownKeyError, did_you_mean, require
 
-__all__ = ["INITIAL_ARRAYS", "STATE_FOLDER", "node_paths"]
-
 INITIAL_ARRAYS = "robustcomp.initial_arrays"
 STATE_FOLDER = "robustcomp.state_folder"
 

@@ -35,8 +35,6 @@ from flwr_robustcomp.wire.old_api_records import (
     stypes_to_text,
 )
 
-__all__ = ["explain", "is_old", "old_client", "through_old_api"]
-
 _SCALARS = bool | bytes | float | int | str
 """The value types that the old API allows in configs and metrics."""
 

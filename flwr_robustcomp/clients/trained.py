@@ -35,8 +35,6 @@ from flwr_robustcomp.compressors.packing.padding import (
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.wire import npy
 
-__all__ = ["Trained"]
-
 _READ_ONCE = 1 << 20
 """In a model of up to so many entries, each array is cast once. In a larger one, keeping the casts could fill the memory."""
 

@@ -15,8 +15,6 @@ from flwr_robustcomp.errors import ConfigurationError
 if TYPE_CHECKING:
     from flwr_robustcomp.clients.attacks import Poison
 
-__all__ = ["poison_of", "training_images", "training_labels"]
-
 
 def poison_of(message: Message) -> Poison | None:
     """Return the data poisoning that a label attack attached to this message; None on honest nodes."""

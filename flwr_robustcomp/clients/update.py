@@ -34,25 +34,6 @@ from flwr_robustcomp.wire import npy
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = [
-    "Moved",
-    "Reply",
-    "before_and_after",
-    "check_finite_update",
-    "check_names",
-    "check_reply",
-    "dense_update",
-    "is_non_zero",
-    "packed_names",
-    "packed_payloads",
-    "packed_update",
-    "read_exact",
-    "replied_array",
-    "replied_values",
-    "tied_arrays",
-    "with_update",
-    "write_update",
-]
 
 Reply = Literal["weights", "update"]
 """The content of a training reply: the new weights w_local, or the update x itself, such as a gradient."""

@@ -40,7 +40,6 @@ from flwr_robustcomp.wire.packed import pack_encoded
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Compressed", "Memory", "MemoryLoader", "Records", "Sender", "Updates", "Uplink", "compress_updates"]
 
 Records = MutableMapping[str, Any]
 """A node's state, or the records that will go into it."""

@@ -22,7 +22,6 @@ from flwr_robustcomp.ops.norms import array_norm
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["COMFORTABLE", "PART", "Rotated", "ScaledBlocks", "scale_blocks"]
 
 PART = 256 * MAX_BLOCK
 """Number of coordinates encoded or decoded at a time: 4 MiB in float32."""

@@ -20,18 +20,6 @@ from flwr_robustcomp.errors import MissingParameterError, require
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = [
-    "DENSE",
-    "Entries",
-    "Sparsified",
-    "accumulate_entries",
-    "check_sparsity",
-    "check_values",
-    "kept_of",
-    "largest_entries",
-    "require_fits",
-    "sparse_products",
-]
 
 Entries = tuple[npt.NDArray[np.int64], npt.NDArray[np.floating]]
 """A sparse vector: the ascending indices of its k stored entries, and their values, each of shape (k,)."""

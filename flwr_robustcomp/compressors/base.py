@@ -31,7 +31,6 @@ from flwr_robustcomp.ops.norms import vector_norm
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Composed", "Compressor", "Scalars", "ShapeAware"]
 
 Scalars = tuple[int | float, ...]
 """The header fields of a payload."""

@@ -32,17 +32,6 @@ from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_nam
 from flwr_robustcomp.ops.clipping import ClippedSum
 from flwr_robustcomp.ops.norms import array_norm
 
-__all__ = [
-    "DOUBLINGS",
-    "ArraySum",
-    "Clipping",
-    "PackedArrays",
-    "Shapes",
-    "array_norms",
-    "has_ranges",
-    "split_sum",
-]
-
 DOUBLINGS = 3
 
 FLOOR = 1 / 3

@@ -13,8 +13,6 @@ from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.identity import Identity
 from flwr_robustcomp.errors import require
 
-__all__ = ["ByName", "ByShape", "BySize", "Choice", "is_matrix"]
-
 
 def is_matrix(shape: Sequence[int]) -> bool:
     """Whether an array, reshaped to (first dimension, all others), has more than one row and more than one column."""

@@ -23,8 +23,6 @@ from flwr_robustcomp.randomness import integer_gaussians
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["CrossPolytope", "SphericalNet", "net_directions"]
-
 
 @dataclass(frozen=True)
 class CrossPolytope(Compressor):

@@ -30,32 +30,6 @@ from flwr_robustcomp.ops.signs import gram
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = [
-    "NARROWEST",
-    "RUN",
-    "Columns",
-    "Reader",
-    "SignCounts",
-    "Signs",
-    "aligned",
-    "among_zeros",
-    "as_doubles",
-    "bitmap_counts",
-    "column_blocks",
-    "decoded_products",
-    "decoded_rows",
-    "dense_counts",
-    "dense_dots",
-    "dense_products",
-    "energies_of_runs",
-    "entries_reader",
-    "entry_dots",
-    "fits_a_block",
-    "read_rounded",
-    "runs_of",
-    "scale_of",
-    "sign_products",
-]
 
 # -- columns -------------------------------------------------------------------------------------------------------------------
 

@@ -40,7 +40,6 @@ from flwr_robustcomp.ops.signs import accumulate_block_signs, sign_dots
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Drive"]
 
 Floats = npt.NDArray[np.floating]
 

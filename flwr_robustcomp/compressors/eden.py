@@ -25,7 +25,6 @@ from flwr_robustcomp.ops.norms import array_norm, wide_magnitudes, wide_squares
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["POSITIVE_LEVELS", "UNIT", "Cells", "Eden", "cells_of"]
 
 # Lloyd-Max levels of the standard normal, as integers: the committed constants of `Eden`.
 #

@@ -21,8 +21,6 @@ from flwr_robustcomp.ops.norms import array_norm
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Identity"]
-
 
 @dataclass(frozen=True)
 class Identity(Compressor):

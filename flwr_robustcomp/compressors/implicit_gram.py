@@ -26,11 +26,6 @@ from flwr_robustcomp.ops.bitmaps import Bitmaps
 from flwr_robustcomp.ops.hadamard import unrotate
 from flwr_robustcomp.ops.signs import rounded_dots
 
-__all__ = [
-    "ImplicitGram",
-    "rough_dots",
-]
-
 _LARGEST_WEIGHT = 1e30
 """A vector that needs a larger weight is left out of the sum, since its entries may be multiplied in float32."""
 

@@ -22,8 +22,6 @@ from flwr_robustcomp.ops.norms import in_units
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["LowRank", "atomic_probabilities", "atomic_sample", "live_factors", "subspace_iteration", "truncated_svd"]
-
 
 def truncated_svd(x: Tensor, rank: int) -> tuple[Tensor, Tensor]:
     """Return the factors P and Q of the best rank-r approximation P Q^T of an n x c matrix (Eckart and Young 1936).

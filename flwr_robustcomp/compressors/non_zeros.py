@@ -39,8 +39,6 @@ from flwr_robustcomp.errors import WireError, require
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["NonZeros", "OneSupport", "after_signs", "joined", "mixed_products", "signs_among_zeros"]
-
 
 @dataclass(frozen=True)
 class OneSupport:

@@ -10,8 +10,6 @@ from typing import TYPE_CHECKING, Literal, cast
 
 from flwr_robustcomp._internal.lazy import torch
 
-__all__ = ["DTYPES", "DTYPE_NAMES", "Adversary", "Payload", "dtype_name", "torch_dtype", "working_dtype", "working_name"]
-
 Adversary = Literal["restricted", "arbitrary"]
 """A restricted attacker picks the compressor's input, an arbitrary one the payload and norm (paper, sections 4 and 5)."""
 

@@ -24,8 +24,6 @@ from flwr_robustcomp.ops.norms import array_norm
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["RotatedQuantizer"]
-
 
 @dataclass(frozen=True)
 class RotatedQuantizer(Rotated):

@@ -35,8 +35,6 @@ from flwr_robustcomp.ops.signs import accumulate_signs, sign_dots
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["L1Sign", "Sign", "pack_signs"]
-
 
 def pack_signs(flat: Tensor) -> bytes:
     """Pack the signs of a vector, shape (d,), one bit each."""

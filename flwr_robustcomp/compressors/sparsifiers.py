@@ -42,7 +42,6 @@ from flwr_robustcomp.randomness import hashed_places, signs_seed
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["RandomK", "SparseTernary", "TopK", "drawn_positions"]
 
 _LENGTH = struct.Struct("<I")
 _CODINGS: dict[bool, Coding] = {False: "fixed", True: "entropy"}

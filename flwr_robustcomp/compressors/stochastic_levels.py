@@ -50,8 +50,6 @@ from flwr_robustcomp.ops.norms import array_norm
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["QSGD", "TernGrad"]
-
 
 @dataclass(frozen=True)
 class QSGD(Compressor):

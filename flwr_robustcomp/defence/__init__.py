@@ -1,5 +1,1 @@
 """The Byzantine defence of `RobustCompressed` and `Aggregator`: the stages of every round, and what runs them."""
-
-from __future__ import annotations
-
-__all__ = []

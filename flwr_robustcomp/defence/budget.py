@@ -23,23 +23,6 @@ from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.filters.vectors import Weights
 from flwr_robustcomp.roster import Roster
 
-__all__ = [
-    "FEWEST_DEFENDED",
-    "LONGEST",
-    "Budget",
-    "TrimPolicy",
-    "WeightedUpdates",
-    "Weighting",
-    "check_rule_fits_nodes",
-    "check_rule_fits_packing",
-    "checked_length_screen",
-    "distances",
-    "federation_sizes",
-    "largest_kept_norm",
-    "overlong_norms",
-    "verdicts",
-]
-
 FEWEST_DEFENDED = 3
 """The smallest number of nodes in which honest nodes can outnumber one Byzantine node."""
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from flwr_robustcomp.compressors.by_array import Shapes
+from flwr_robustcomp.compressors.arraywise.folding import Shapes
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.defence.budget import LONGEST
@@ -20,8 +20,6 @@ from flwr_robustcomp.defence.survivors import Survivors
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.own_arrays import vouched_own_norms
-
-__all__ = ["Buffers", "clip_buffers"]
 
 _SMALL_SHARE = 1 / 4
 """A matrix may be a buffer if it has less than this share of the mean array's entries. So may any vector."""

@@ -33,8 +33,6 @@ from flwr_robustcomp.filters import Bounds, Filter
 from flwr_robustcomp.filters.base import bounds_of, fitted, trim_of
 from flwr_robustcomp.filters.rules import Mean, Rule
 
-__all__ = ["Defence", "state_of"]
-
 _Stage = TypeVar("_Stage", bound=Stage)
 
 _UNDEFENDED = (

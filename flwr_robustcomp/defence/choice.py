@@ -32,8 +32,6 @@ from flwr_robustcomp.filters import Filter
 from flwr_robustcomp.filters.rules import Mean, Rule
 from flwr_robustcomp.roster import Roster
 
-__all__ = ["StageChoice"]
-
 _MEAN = Mean()
 _PLAIN = Plain()
 

@@ -13,32 +13,13 @@ from flwr_robustcomp.construction import constructed, replaced
 from flwr_robustcomp.defence.length_screen import LengthScreen
 from flwr_robustcomp.defence.measurements import LOG
 from flwr_robustcomp.defence.stage import Stage
-from flwr_robustcomp.defence.stages import STAGES, members_of, names_in
+from flwr_robustcomp.defence.stages import STAGES, members_of
 from flwr_robustcomp.defence.stages.comparison import Comparison
 from flwr_robustcomp.defence.stages.leniency import IdleDiscount, Leniency
 from flwr_robustcomp.defence.stages.limits import ArrayLimit, CoordinateLimit
 from flwr_robustcomp.defence.stages.response import Response
 from flwr_robustcomp.errors import UnknownKeyError, did_you_mean, printable, require
 from flwr_robustcomp.filters import FILTERS, Filter
-
-__all__ = [
-    "DEFENCE",
-    "RECIPE",
-    "ROOT_FILTER",
-    "STAGES",
-    "WITNESS",
-    "Chain",
-    "StageChanges",
-    "VectorKind",
-    "default_chain",
-    "default_defence",
-    "in_running_order",
-    "is_strict",
-    "names_in",
-    "parse_chain",
-    "with_changes",
-    "with_root_stage",
-]
 
 _Member = Filter | Stage | str | Mapping[str, Any]
 

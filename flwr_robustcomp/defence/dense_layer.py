@@ -18,8 +18,6 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.input_profiles import bias_offset, has_inputs_first
 from flwr_robustcomp.randomness import generator
 
-__all__ = ["DenseLayer"]
-
 _ROWS = 64
 """So many consecutive outputs are read."""
 

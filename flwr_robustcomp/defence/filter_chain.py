@@ -30,23 +30,6 @@ from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.randomness import generator, secret_seed
 
-__all__ = [
-    "MEMORY_RECORD",
-    "MOST_NODES",
-    "SKETCH_SIZE",
-    "Filters",
-    "Memory",
-    "NormEstimates",
-    "check_filters",
-    "check_round_size",
-    "checked_memory",
-    "checked_seed",
-    "choose_runs",
-    "estimate_norms",
-    "misleading",
-    "root_filters",
-]
-
 MOST_NODES = 1024
 """The server keeps a moving average of updates for at most this many nodes: 32 MB of memory and of checkpoint."""
 

@@ -22,8 +22,6 @@ from flwr_robustcomp.defence.stage import Defended, States
 from flwr_robustcomp.defence.sums import finite_norm, new_buffers, sizes_of
 from flwr_robustcomp.defence.update import Group
 
-__all__ = ["GROUPS", "GroupPast", "defend_groups", "groups_in"]
-
 T = TypeVar("T")
 
 _Run = Callable[[Round, States], Defended]

@@ -20,8 +20,6 @@ from flwr_robustcomp.defence.witnesses import Witnesses
 from flwr_robustcomp.filters.clipping import length_limit
 from flwr_robustcomp.filters.vectors import relative_sizes
 
-__all__ = ["NORM_MARGIN", "LengthScreen", "overlong", "without_overflows"]
-
 NORM_MARGIN = 1.5
 """The factor on a norm that only estimates how long an honest update may be, such as the median."""
 

@@ -10,8 +10,6 @@ from flwr_robustcomp.defence.stage import Stage
 from flwr_robustcomp.defence.survivors import Survivors
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["HonestMajority"]
-
 
 @dataclass(frozen=True)
 class HonestMajority(Stage):

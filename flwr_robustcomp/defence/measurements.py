@@ -9,20 +9,6 @@ from typing import NamedTuple
 
 from flwr_robustcomp.errors import printable
 
-__all__ = [
-    "CLIMBS",
-    "LOG",
-    "OTHER_INPUTS",
-    "ROOT",
-    "TRIGGER",
-    "Measurements",
-    "Notice",
-    "Symptom",
-    "listed",
-    "log_new",
-    "node_label",
-]
-
 LOG = logging.getLogger("flwr")
 """The logger that Flower has too, so that a server writes one log."""
 

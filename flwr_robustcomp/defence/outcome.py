@@ -29,9 +29,6 @@ from flwr_robustcomp.filters.vectors import Implicit, Vectors
 from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.randomness import generator
 
-__all__ = ["Aggregate", "Step", "combine", "compute_step", "outcome_of", "skipped_round", "with_buffers_and_reports"]
-
-
 _FEW = 128
 """Up to so many replies of `Arraywise`, a Gram matrix costs less than a round's products with it."""
 

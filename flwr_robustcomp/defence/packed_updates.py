@@ -18,18 +18,16 @@ import numpy.typing as npt
 
 from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
-from flwr_robustcomp.compressors.arraywise.folding import Folding, Subspace
+from flwr_robustcomp.compressors.arraywise.folding import Folding, Shapes, Subspace
 from flwr_robustcomp.compressors.arraywise.queries import Products, Witnesses
 from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Windows
-from flwr_robustcomp.compressors.by_array import PackedArrays, Shapes
+from flwr_robustcomp.compressors.by_array import PackedArrays
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.ops.hadamard import MAX_BLOCK
-
-__all__ = ["PackedUpdates", "Stratum", "cosines_with_witnesses", "draw_blocks", "folding_of"]
 
 _ENTRIES = 1 << 18
 """About so many entries, over all updates, are decoded at a time. They fit a core's cache."""

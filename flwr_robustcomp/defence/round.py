@@ -34,22 +34,6 @@ from flwr_robustcomp.filters import Matrix, VectorSpread
 from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.ops.norms import vector_norm
 
-__all__ = [
-    "Conditions",
-    "JoinedTerms",
-    "Outcome",
-    "Ranges",
-    "Round",
-    "Runs",
-    "SkippedRound",
-    "Terms",
-    "by_content",
-    "check_outcome",
-    "in_content_order",
-    "in_node_order",
-    "terms_of",
-]
-
 Runs = npt.NDArray[np.intp]
 """The indices of the blocks of consecutive coordinates that are sampled from one compressed vector."""
 

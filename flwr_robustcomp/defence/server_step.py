@@ -14,19 +14,6 @@ from torch import Tensor
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.ops.norms import vector_norm
 
-__all__ = [
-    "LARGEST_STEP",
-    "Adam",
-    "DampedNewton",
-    "Momentum",
-    "Nesterov",
-    "Plain",
-    "ServerStep",
-    "StepState",
-    "check_step_size",
-    "check_vectors",
-]
-
 
 def check_vectors(what: str, vectors: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
     """Raise `ConfigurationError` unless a checkpoint's vectors are finite, floating-point and of equal length.

@@ -18,8 +18,6 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.vectors import Weights, capped, explained_lengths, weight_budget
 from flwr_robustcomp.roster import Roster
 
-__all__ = ["Sizes", "counted_sizes"]
-
 _EQUAL_WEIGHTS = (
     "The nodes report different sizes, but count equally, because no stage in filters clips norms. "
     'Set weighting to "vouched" or "equal", or remove stages with the option stages'

@@ -24,21 +24,6 @@ from flwr_robustcomp.defence.survivors import Excuse, ExcusedDrops, RunContext, 
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters.base import check_trim
 
-__all__ = [
-    "Arrays",
-    "Correction",
-    "Defended",
-    "Stage",
-    "States",
-    "StepCorrection",
-    "SteppedModel",
-    "check_tuned",
-    "guarded",
-    "ids_from_bytes",
-    "ids_to_bytes",
-    "tuned",
-]
-
 Number = TypeVar("Number", int, float)
 
 

@@ -26,8 +26,6 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.rules import Rule
 
-__all__ = ["clip_arrays", "clipped_sum", "clipped_terms", "ruled_sum", "with_momentum"]
-
 
 def clip_arrays(
     survivors: Survivors, radii: Matrix, last_radii: Matrix | None, stage: Stage, least_radii: Matrix | float = 0.0

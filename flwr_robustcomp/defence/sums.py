@@ -14,7 +14,8 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.by_array import ArraySum, PackedArrays, Shapes, split_sum
+from flwr_robustcomp.compressors.arraywise.folding import Shapes
+from flwr_robustcomp.compressors.by_array import ArraySum, PackedArrays, split_sum
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_view, bands, is_finite, widened
 from flwr_robustcomp.compressors.packing.exact import keeps_non_finite
@@ -23,22 +24,6 @@ from flwr_robustcomp.compressors.packing.packing import Part, Span, parts_of
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.defence.update import Update, common_to_most
 from flwr_robustcomp.ops.norms import array_norm, vector_norm
-
-__all__ = [
-    "PackedSum",
-    "StepVector",
-    "SumByArray",
-    "agreed_ties",
-    "as_dense",
-    "finite_norm",
-    "is_finite_model",
-    "median_delta",
-    "new_buffers",
-    "project",
-    "sizes_of",
-    "stepped",
-    "weighted_mean",
-]
 
 
 @dataclass(frozen=True)

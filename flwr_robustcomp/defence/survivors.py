@@ -13,7 +13,8 @@ import numpy as np
 import numpy.typing as npt
 from torch import Tensor
 
-from flwr_robustcomp.compressors.by_array import Clipping, Shapes
+from flwr_robustcomp.compressors.arraywise.folding import Shapes
+from flwr_robustcomp.compressors.by_array import Clipping
 from flwr_robustcomp.defence.budget import Budget, WeightedUpdates
 from flwr_robustcomp.defence.round import Round, Terms
 from flwr_robustcomp.defence.sums import SumByArray, as_dense
@@ -22,26 +23,6 @@ from flwr_robustcomp.filters import Beside, Filter, Matrix, Vectors
 from flwr_robustcomp.filters.rules.base import surviving_shares
 from flwr_robustcomp.filters.similarity import Cosines
 from flwr_robustcomp.filters.vectors import capped, selection
-
-__all__ = [
-    "REPORTED",
-    "Cause",
-    "Clipped",
-    "Directions",
-    "Exclusions",
-    "Excuse",
-    "ExcusedDrops",
-    "Filtered",
-    "LoneArrays",
-    "OutsideScores",
-    "OwnArrays",
-    "Reference",
-    "RelaxedLimits",
-    "Root",
-    "RootUpdate",
-    "RunContext",
-    "Survivors",
-]
 
 Excuse = Literal["direction", "new site"]
 """A reason for which `LengthScreen` lets an overlong update pass, to be clipped."""

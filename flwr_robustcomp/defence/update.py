@@ -14,8 +14,6 @@ from torch import Tensor
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.packing.padding import IdleSlices, Padding
 
-__all__ = ["Group", "Metrics", "Update", "combine_norms", "common_to_most", "sort_norm"]
-
 Metrics = dict[str, int | float | list[int] | list[float]]
 
 Form = TypeVar("Form", bound=Hashable)

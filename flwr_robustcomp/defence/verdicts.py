@@ -7,8 +7,6 @@ from enum import StrEnum
 
 from flwr_robustcomp.errors import printable
 
-__all__ = ["NO_GARBAGE", "Reason", "Rejection", "Verdict"]
-
 _MOST_DETAIL = 500
 """Maximum length of a rejection's detail, in characters. It can quote a reply, and must fit in a log line."""
 

@@ -17,8 +17,6 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.similarity import Cosines
 from flwr_robustcomp.randomness import generator
 
-__all__ = ["MOST_ENTRIES", "MOST_WITNESSES", "Witnesses", "unit_updates"]
-
 MOST_WITNESSES = 32
 MOST_ENTRIES = 1 << 20
 

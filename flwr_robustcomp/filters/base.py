@@ -20,23 +20,6 @@ from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.vectors import Matrix, Vectors, counted_shares, scaled_vectors
 
-__all__ = [
-    "Bounds",
-    "Filter",
-    "Walk",
-    "bounds_of",
-    "chain",
-    "chain_rows",
-    "check_trim",
-    "fitted",
-    "kept_rows",
-    "norm_bound_of",
-    "own_budgets",
-    "shortening",
-    "trim_of",
-    "walk",
-]
-
 
 @dataclass(frozen=True)
 class Filter(ABC):

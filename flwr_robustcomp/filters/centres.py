@@ -12,8 +12,6 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter, shortening
 from flwr_robustcomp.filters.vectors import ROUNDINGS, Matrix, Vectors
 
-__all__ = ["CentredClipping", "GeometricMedian", "distances_to"]
-
 _RESOLUTION = math.sqrt(4 * ROUNDINGS * np.finfo(np.float64).eps)
 """Rounding in the Gram matrix can make two equal unit vectors appear to be up to this far apart."""
 

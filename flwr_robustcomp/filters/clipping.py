@@ -13,18 +13,6 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter, kept_rows, shortening
 from flwr_robustcomp.filters.vectors import Matrix, Vectors
 
-__all__ = [
-    "FACTOR",
-    "AdaptiveClipping",
-    "Length",
-    "LooseClipping",
-    "Norm",
-    "NormClipping",
-    "length_limit",
-    "overlong",
-    "shortest",
-]
-
 FACTOR = 100.0
 """By default, updates above this multiple of the median norm are dropped; honest non-IID norms vary far less."""
 

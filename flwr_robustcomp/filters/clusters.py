@@ -13,8 +13,6 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter, kept_rows, shortening
 from flwr_robustcomp.filters.vectors import ROUNDINGS, Matrix, Vectors
 
-__all__ = ["Flame", "MultiKrum", "SignGuard", "bandwidth_of", "majority_cluster", "mean_shift"]
-
 
 @dataclass(frozen=True)
 class MultiKrum(Filter):

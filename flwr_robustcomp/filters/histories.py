@@ -13,8 +13,6 @@ from flwr_robustcomp.filters.base import Filter
 from flwr_robustcomp.filters.spectral import Spectral
 from flwr_robustcomp.filters.vectors import Beside, Matrix, Vectors
 
-__all__ = ["FoolsGold", "OverTime"]
-
 _DEFAULT = Spectral()
 
 

@@ -13,8 +13,6 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["ROWS", "Profiles", "bias_offset", "has_inputs_first", "input_profiles", "novelty", "watched_arrays"]
-
 Profiles = npt.NDArray[np.float32]
 
 ROWS = 32

@@ -12,8 +12,6 @@ from flwr_robustcomp.filters.base import Filter
 from flwr_robustcomp.filters.vectors import Matrix, Vectors
 from flwr_robustcomp.randomness import generator
 
-__all__ = ["Bucketing", "NearestNeighborMixing"]
-
 
 @dataclass(frozen=True)
 class Bucketing(Filter):

@@ -15,8 +15,6 @@ import numpy.typing as npt
 
 from flwr_robustcomp.filters.vectors import Matrix
 
-__all__ = ["vouched_own_norms"]
-
 _DOMINANCE = 8.0
 """An array is a node's own if its share of that node's update is so many times the median. Weight decay moves it everywhere."""
 

@@ -12,8 +12,6 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import Filter, kept_rows
 from flwr_robustcomp.filters.vectors import Matrix, Vectors
 
-__all__ = ["FLTrust", "Zeno"]
-
 _SHORTEST = 2.0**-64
 """FLTrust ignores an update whose norm is below this fraction of the server update's: scaling it up could overflow float32."""
 

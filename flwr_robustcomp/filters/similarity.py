@@ -19,17 +19,6 @@ import numpy.typing as npt
 from flwr_robustcomp.filters.base import Filter
 from flwr_robustcomp.filters.vectors import Matrix, Vectors, centred, is_rounding
 
-__all__ = [
-    "AGREEING",
-    "Cosines",
-    "EarlyMean",
-    "VectorSpread",
-    "eigenvalue_ratio",
-    "robust_deviation",
-    "spread_of",
-    "spread_seen",
-]
-
 AGREEING = 0.2
 """The cosine from which updates count as having a direction in common."""
 

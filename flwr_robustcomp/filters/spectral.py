@@ -11,10 +11,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter, kept_rows
-from flwr_robustcomp.filters.similarity import VectorSpread, eigenvalue_ratio, spread_of, spread_seen
 from flwr_robustcomp.filters.vectors import Beside, Matrix, Vectors, centred, is_rounding
-
-__all__ = ["CAF", "Directions", "DnC", "Spectral", "VectorSpread", "eigenvalue_ratio", "spread_of", "spread_seen"]
 
 _STEPS = 8
 """`Spectral` drops outliers in about this many batches. One at a time is slower, and was no better on a regression task."""

@@ -14,19 +14,6 @@ import numpy.typing as npt
 
 from flwr_robustcomp.filters.vectors import Matrix
 
-__all__ = [
-    "RANK",
-    "Basis",
-    "Suspicion",
-    "Teaching",
-    "leading_inputs",
-    "reads_images",
-    "suspicion",
-    "taught_alone",
-    "unlearnt",
-    "users_of",
-]
-
 RANK = 24
 """The nodes are compared in so many directions of the inputs."""
 

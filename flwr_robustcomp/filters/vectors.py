@@ -14,29 +14,6 @@ from numpy.lib.mixins import NDArrayOperatorsMixin
 
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = [
-    "MOST_SHARE",
-    "ROUNDINGS",
-    "Beside",
-    "Implicit",
-    "Matrix",
-    "Root",
-    "Selection",
-    "Vectors",
-    "Weights",
-    "capped",
-    "centred",
-    "counted_shares",
-    "explained_lengths",
-    "is_rounding",
-    "relative_sizes",
-    "scaled_vectors",
-    "selection",
-    "signs_of",
-    "specimen",
-    "weight_budget",
-]
-
 _Floats = npt.NDArray[np.float64]
 _Indices = npt.NDArray[np.intp]
 

@@ -6,8 +6,6 @@ import sys
 
 from flwr_robustcomp.kernels.build import BuildError, build
 
-__all__ = ["main"]
-
 
 def main() -> None:
     """Compile the kernels; if that fails, print the reason and exit normally, because NumPy can replace them."""

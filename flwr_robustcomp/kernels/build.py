@@ -16,8 +16,6 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-__all__ = ["LIBRARY", "TARGETS", "BuildError", "build", "compiler", "digest", "is_current"]
-
 _SOURCES = Path(__file__).parent
 _ONCE = "library.c"
 

@@ -19,21 +19,6 @@ from flwr_robustcomp._internal.lazy import torch, torch_is_loaded
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.kernels.build import LIBRARY, TARGETS, digest
 
-__all__ = [
-    "NUMPY",
-    "VARIABLE",
-    "Kernel",
-    "address",
-    "available",
-    "each_array",
-    "in_parts",
-    "in_use",
-    "kernel",
-    "mapped",
-    "streamed",
-    "using",
-]
-
 T = TypeVar("T")
 R = TypeVar("R")
 

@@ -18,8 +18,6 @@ from flwr_robustcomp.migrations.stages import SUCCESSORS, upgrade_stage_records
 from flwr_robustcomp.migrations.unpickler import Placeholder
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["upgraded_pickle_state", "upgraded_state_dict"]
-
 _ATTRIBUTES = frozenset(
     {"weights", "_strategy", "_facts", "_chain", "_states", "_shapes", "_rounds", "_warning", "_ids", "_model"}
     | {"_rejected", "_form", "_last_step", "_has_seen_models"}

@@ -34,8 +34,6 @@ from flwr_robustcomp.migrations.defaults import Release, with_former_defaults
 from flwr_robustcomp.migrations.stages import upgrade_stage_records
 from flwr_robustcomp.migrations.transport import upgrade_transport
 
-__all__ = ["Inherited", "comparable_settings", "stored_settings", "upgrade_checkpoint"]
-
 _RELEASES_WITHOUT_SETTINGS: dict[int, Release] = {1: "0.1.0", 2: "0.2.0"}
 
 _BITS = "robustcomp.bits"

@@ -6,8 +6,6 @@ import itertools
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
-__all__ = ["Release", "former_readings", "scenario_settings", "with_former_defaults"]
-
 Release = Literal["0.1.0", "0.2.0"]
 
 _FIRST: dict[str, dict[str, Any]] = {

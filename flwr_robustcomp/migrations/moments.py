@@ -11,8 +11,6 @@ from flwr.app import Array, ArrayRecord, RecordDict
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.packing.layout import Layout
 
-__all__ = ["with_flowers_moments"]
-
 _STEP = "robustcomp.step"
 
 

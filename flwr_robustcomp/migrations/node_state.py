@@ -24,8 +24,6 @@ from flwr_robustcomp.migrations.payloads import (
 from flwr_robustcomp.wire.downlink.replica import Replica
 from flwr_robustcomp.wire.packed import IDENTITY
 
-__all__ = ["upgraded_replica", "upgraded_replica_record", "upgraded_update"]
-
 
 def upgraded_replica_record(record: object) -> object:
     """Return the record that describes a node's replica in format 2, without the ``dtypes`` that `upgraded_replica` reads."""

@@ -22,16 +22,6 @@ from flwr_robustcomp.ops.norms import magnitudes, squares
 from flwr_robustcomp.randomness import random_signs, splitmix64
 from flwr_robustcomp.wire.packed import IDENTITY, pack_encoded
 
-__all__ = [
-    "ARRAYWISE_2",
-    "MASKED_DRIVE",
-    "is_drawn_by_keys",
-    "unmasked_drive",
-    "upgraded_arraywise",
-    "upgraded_masked_drive",
-    "upgraded_random_k",
-]
-
 ARRAYWISE_2 = "robustcomp/arraywise/2"
 """The stype of the payloads that release 0.8.0 wrote below one bit."""
 

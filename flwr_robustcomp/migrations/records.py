@@ -25,8 +25,6 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-__all__ = ["implied_events", "inferred_problem", "upgraded_cell", "upgraded_notes", "upgraded_start", "upgraded_suite"]
-
 _NO_FILES = hashlib.sha256().hexdigest()[:16]
 """The digest that format 5 has for data that lie in a folder of records, whatever they are."""
 

@@ -9,8 +9,6 @@ from flwr.app import Array, ArrayRecord, RecordDict
 
 from flwr_robustcomp import wire
 
-__all__ = ["SUCCESSORS", "upgrade_stage_records"]
-
 SUCCESSORS = {
     "coordinate-clipping": "coordinate-limit",
     "excess": "overreach",

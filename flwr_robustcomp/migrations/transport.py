@@ -20,8 +20,6 @@ from flwr_robustcomp.wire.downlink.records import change_record, read_snapshot, 
 from flwr_robustcomp.wire.downlink.replica import DIGEST_MARK, Replaced, Replica, fingerprint
 from flwr_robustcomp.wire.rounded import ALL_ROWS, as_rows, nearest
 
-__all__ = ["upgrade_transport"]
-
 _NODES = "robustcomp.downlink.nodes"
 _DEBTS = "robustcomp.downlink.debts"
 _CHECKSUMS = "robustcomp.downlink.checksums"

@@ -14,8 +14,6 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.construction import ANY_CLASS, constructing
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["Placeholder", "PlaceholderUnpickler", "load_old_pickle"]
-
 
 class Placeholder:
     """An object of an earlier release. Its class has the name of the original one.

@@ -16,17 +16,6 @@ from flwr_robustcomp.strategies.report import RoundReport
 if TYPE_CHECKING:
     from opentelemetry.metrics import MeterProvider
 
-__all__ = [
-    "INSTRUMENTS",
-    "MODEL_METRIC",
-    "ROUND_DURATION",
-    "Instrument",
-    "Meters",
-    "OpenTelemetry",
-    "Prometheus",
-    "Sample",
-    "family",
-]
 
 Sample = tuple[tuple[str, ...], float]
 """One measurement of an exported metric: (label values, value)."""

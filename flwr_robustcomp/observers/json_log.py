@@ -12,8 +12,6 @@ from flwr_robustcomp.strategies.observer import Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["JsonLog"]
-
 _FIELDS = "robustcomp"
 """The attribute of a `logging.LogRecord` under which extra fields are passed to the JSON formatter."""
 

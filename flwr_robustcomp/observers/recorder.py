@@ -18,8 +18,6 @@ from flwr_robustcomp.strategies.observer import EVENTS_FILE, Metrics, Observer, 
 from flwr_robustcomp.strategies.report import RoundReport, RunId
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["Every", "Recorder"]
-
 
 class Recorder(Observer):
     """Write every round of a deployment into a folder, while it runs.

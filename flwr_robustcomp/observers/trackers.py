@@ -20,8 +20,6 @@ from flwr_robustcomp.strategies.report import RoundReport
 if TYPE_CHECKING:
     from wandb import Run
 
-__all__ = ["Board", "MLflow", "TensorBoard", "WandB"]
-
 
 class Board(Observer):
     """Base class for observers that log each round as named scalars; a subclass only needs to implement `write`.

@@ -17,8 +17,6 @@ from flwr_robustcomp.ops import accelerator
 from flwr_robustcomp.ops.namespace import Array, to_device
 from flwr_robustcomp.randomness import hashed_places, random_signs
 
-__all__ = ["CountSketch"]
-
 _RUN = 64
 """So many folded columns share a word of random signs, and their flips."""
 

@@ -45,8 +45,6 @@ from flwr_robustcomp.simulations.scenario.setup import (
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.wire.downlink.records import UNPACKED
 
-__all__ = ["CLIENT_APP", "client_app", "serve", "server_app"]
-
 _PATIENCE, _POLL = 15.0, 0.1
 """Seconds to wait for the next node to connect, and seconds between polls."""
 

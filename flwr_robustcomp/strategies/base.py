@@ -50,8 +50,6 @@ from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["CompressedStrategy", "EvaluateFn", "FedAvgOptions", "RoundOptions", "SharedOptions", "supervise_start"]
-
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 """Flower's ``evaluate_fn``: (round, model) to metrics."""
 

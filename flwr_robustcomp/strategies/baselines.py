@@ -18,8 +18,6 @@ from flwr_robustcomp.filters.rules.alignment import clipped_weights, model_cosin
 from flwr_robustcomp.strategies.base import CompressedStrategy, RoundOptions, SharedOptions
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["AlignIns", "SignMajorityVote"]
-
 
 class SignMajorityVote(CompressedStrategy):
     """signSGD with majority vote: each coordinate moves by ``step_size`` in the direction that most clients vote for.

@@ -28,8 +28,6 @@ from flwr_robustcomp.randomness import secret_seed, seeded_torch
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["ByzFL", "classes_of"]
-
 Rule = str | Mapping[str, Any]
 """A ByzFL rule: its class name, or a mapping of ``name`` and its parameters other than f, the Byzantine count."""
 

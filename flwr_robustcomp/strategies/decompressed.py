@@ -30,8 +30,6 @@ from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["Decompressed", "NoDefence", "Undefended", "are_updates"]
-
 
 def are_updates(reply: str) -> bool:
     """Whether the option ``reply`` says that the nodes send updates; `ConfigurationError` if it is neither kind."""

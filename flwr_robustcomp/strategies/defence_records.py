@@ -21,8 +21,6 @@ from flwr_robustcomp.defence.stage import Stage, States
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.strategies.state import Entry, Tensors, from_records, to_records
 
-__all__ = ["SEED_RECORD", "check_memory", "load_defence", "save_defence"]
-
 SEED_RECORD = "robustcomp.sketch"
 """The record with the seed of the defence, without which the nodes' histories mean nothing."""
 

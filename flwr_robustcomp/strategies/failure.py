@@ -20,8 +20,6 @@ from flwr_robustcomp.wire.flower.callers import local_of
 from flwr_robustcomp.wire.flower.supernode import flower_home
 from flwr_robustcomp.wire.npy import write_npz
 
-__all__ = ["HandOver", "Run"]
-
 Conclude = Callable[[Result], Result]
 """Puts the best model into a result, if the policy keeps one."""
 

@@ -8,8 +8,6 @@ from typing import Literal
 
 from flwr_robustcomp.defence.measurements import ROOT
 
-__all__ = ["ROOT", "Finding", "Level", "grouped", "ranked", "table"]
-
 Level = Literal["broken", "unusual"]
 
 _MOST_ROWS = 20

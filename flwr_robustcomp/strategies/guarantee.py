@@ -15,8 +15,6 @@ from flwr_robustcomp.filters import Filter
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.rules import Rule
 
-__all__ = ["delta_of_spans", "guarantee_line", "length_line"]
-
 _THREAT_MODEL = "docs/reference/threat-model.md"
 
 _USUAL = "outside the proven range, as most deployments are"

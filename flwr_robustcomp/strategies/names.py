@@ -10,8 +10,6 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.strategies.registry import STRATEGIES
 
-__all__ = ["ALIASES", "COORDINATE_RULES", "FILTER_RULES", "filter_parameters", "spelled_out"]
-
 ALIASES: dict[str, tuple[str, ...]] = {
     "adaptive-clipping": ("ARC",),
     "align-ins": ("AlignIns",),

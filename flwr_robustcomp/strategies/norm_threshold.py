@@ -14,7 +14,8 @@ from flwr.serverapp import Grid
 from torch import Tensor
 
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.defence.budget import Weighting, verdicts
+from flwr_robustcomp.compressors.payload import Adversary
+from flwr_robustcomp.defence.budget import verdicts
 from flwr_robustcomp.defence.round import Outcome, Round, SkippedRound, in_content_order, in_node_order
 from flwr_robustcomp.defence.server_step import check_step_size
 from flwr_robustcomp.defence.update import Update
@@ -28,11 +29,7 @@ from flwr_robustcomp.strategies.guarantee import guarantee_line
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.theory import Theorem
-from flwr_robustcomp.theory.coverage import Adversary
 from flwr_robustcomp.wire.flower import LOG
-
-__all__ = ["NormSource", "NormThreshold", "Weighting"]
-
 
 NormSource = Literal["compressed", "reported"]
 """Rank updates by compressed norm (Ghosh et al., Algorithm 2), or by max(that, the client's reported norm) (Algorithm 1)."""

@@ -11,8 +11,6 @@ from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.report import RoundReport, RunId
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["EVENTS_FILE", "EvaluationMetrics", "MetricNames", "Metrics", "Observer", "Source", "harmless"]
-
 EVENTS_FILE = "events.jsonl"
 """The file in a folder of records that lists its deployments' starts, ends and rollbacks."""
 

@@ -12,8 +12,6 @@ from flwr_robustcomp.defence.verdicts import NO_GARBAGE, Rejection
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import trim_of
 
-__all__ = ["Policy"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Policy:

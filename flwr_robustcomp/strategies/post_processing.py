@@ -37,8 +37,6 @@ from flwr_robustcomp.wire.downlink.replica import fingerprint
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.npy import ArrayBuffer, record_of
 
-__all__ = ["Draft", "NextModel", "PostProcessor", "Remainders", "in_dtype_of", "label_of", "needs_remainder"]
-
 
 class Draft:
     """Collects a model's arrays. One that was computed in its `room` becomes an Array without a copy."""

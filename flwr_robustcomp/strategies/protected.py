@@ -26,8 +26,6 @@ from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.wire.flower import OldApiStrategy
 
-__all__ = ["Facade", "Protected", "server_of"]
-
 _OF_A_ROUND = ("configure_train", "aggregate_train", "configure_evaluate", "aggregate_evaluate", "summary")
 
 

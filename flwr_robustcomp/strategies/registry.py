@@ -14,7 +14,7 @@ from flwr_robustcomp import strategies
 from flwr_robustcomp._internal.lazy import Registry
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.component import Component, build, parameters_of, resolve
-from flwr_robustcomp.compressors.packing import OWN_COMPRESSOR, Packing, reported_norm, with_own_compressor
+from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.flower.builtin import BY_SHARE, FLOWER_STRATEGIES, TREE_NAMES, TREES_REFUSED, check_named
 
@@ -22,17 +22,6 @@ if TYPE_CHECKING:
     from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, ServerStep
     from flwr_robustcomp.wire.downlink import Downlink
 
-__all__ = [
-    "OURS",
-    "OWN_COMPRESSOR",
-    "STEPS",
-    "STRATEGIES",
-    "build_strategy",
-    "find_strategy",
-    "reported_norm",
-    "settable",
-    "with_own_compressor",
-]
 
 OURS: Registry[type[CompressedStrategy]] = Registry.of(
     {

@@ -12,29 +12,12 @@ from typing import NamedTuple, TypeVar
 from flwr.app import MetricRecord
 
 from flwr_robustcomp.defence.measurements import listed, node_label
-from flwr_robustcomp.defence.verdicts import NO_GARBAGE, Reason, Rejection, Verdict
+from flwr_robustcomp.defence.verdicts import Rejection, Verdict
 from flwr_robustcomp.filters import VectorSpread
 from flwr_robustcomp.roster import PARTITION
 from flwr_robustcomp.strategies.finding import Finding
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.privacy import Spent
-
-__all__ = [
-    "NO_GARBAGE",
-    "STRANGERS",
-    "Reason",
-    "Rejection",
-    "RolledBack",
-    "RoundReport",
-    "RunId",
-    "Verdict",
-    "busiest_stage",
-    "drops_in_words",
-    "labels_of",
-    "late_in_words",
-    "listed",
-    "node_label",
-]
 
 _Key = TypeVar("_Key", int, str)
 

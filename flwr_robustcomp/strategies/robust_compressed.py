@@ -23,7 +23,7 @@ from flwr_robustcomp.construction import constructed, replaced
 from flwr_robustcomp.defence.budget import Weighting, check_rule_fits_packing
 from flwr_robustcomp.defence.chain import Defence
 from flwr_robustcomp.defence.choice import StageChoice
-from flwr_robustcomp.defence.default import DEFENCE, RECIPE, Chain, StageChanges, VectorKind, default_chain
+from flwr_robustcomp.defence.default import Chain, StageChanges, VectorKind, default_chain
 from flwr_robustcomp.defence.filter_chain import Memory, check_filters, checked_memory, checked_seed
 from flwr_robustcomp.defence.measurements import Notice, log_new
 from flwr_robustcomp.defence.round import Outcome, Round
@@ -43,8 +43,6 @@ from flwr_robustcomp.strategies.root import RootFunction, TrustedRoot, checked_r
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.server import Aggregate, StagedDefence, StageStates
 from flwr_robustcomp.wire.flower import LOG
-
-__all__ = ["DEFENCE", "RECIPE", "RobustCompressed", "default_filters"]
 
 _WANTED_NODES = 5
 """The first round waits briefly for this many nodes to connect, so that early Byzantine nodes are not a majority."""

@@ -30,18 +30,6 @@ from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.randomness import isolated_globals
 from flwr_robustcomp.strategies.post_processing import PostProcessor
 
-__all__ = [
-    "Functions",
-    "RootFunction",
-    "RootReference",
-    "TrustedRoot",
-    "asked",
-    "checked_root",
-    "loss_of",
-    "statistics",
-    "trained_update",
-]
-
 T = TypeVar("T")
 
 _LONGEST_MESSAGE = 300

@@ -7,8 +7,6 @@ from dataclasses import dataclass, replace
 
 from flwr_robustcomp.defence.round import Conditions
 
-__all__ = ["RoundPlan"]
-
 
 @dataclass(frozen=True)
 class RoundPlan:

@@ -36,8 +36,6 @@ from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, WireError, printable
 from flwr_robustcomp.wire.typed_record import TypedRecord
 
-__all__ = ["Arrays", "Entry", "Fields", "Json", "Place", "Records", "Tensors", "from_records", "to_records"]
-
 S = TypeVar("S")
 
 _adapter: Callable[[Any], TypeAdapter[Any]] = functools.cache(TypeAdapter)

@@ -15,8 +15,6 @@ from flwr_robustcomp.simulations.attacks import Collusion, Seen
 from flwr_robustcomp.simulations.attacks.base import Model, Tried
 from flwr_robustcomp.testing.promise import Promise, gaussian, hold, hold_all, promise, rng
 
-__all__ = ["ATTACK_PROMISES", "Attack", "check_attack"]
-
 Attack = UpdateAttack | LabelAttack | Collusion
 
 _seeds = st.integers(0, 10**6)

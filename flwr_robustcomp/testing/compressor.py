@@ -18,8 +18,6 @@ from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.ops.norms import NORM_ORDERS, vector_norm
 from flwr_robustcomp.testing.promise import Promise, dtypes, gaussian, hold, hold_all, promise, rng, tolerance, vectors
 
-__all__ = ["COMPRESSOR_PROMISES", "PAYLOAD_PROMISES", "check_compressor"]
-
 
 @promise("as many bytes travel as encoded_size says, or fewer, and the header has fewer than 32", x=vectors())
 def _size(q: Compressor, x: Tensor) -> None:

@@ -13,8 +13,6 @@ from flwr_robustcomp.filters import Filter, Matrix, Vectors, chain
 from flwr_robustcomp.filters.base import norm_bound_of, trim_of
 from flwr_robustcomp.testing.promise import Promise, hold, hold_all, promise, rng
 
-__all__ = ["FILTER_PROMISES", "check_filter"]
-
 _more = st.integers(0, 20)
 """Hypothesis strategy for the number of extra test vectors, beyond the minimum count that a filter needs."""
 _d = st.integers(1, 40)

@@ -18,8 +18,6 @@ from flwr_robustcomp.compressors.payload import DTYPES
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 
-__all__ = ["BrokenPromise", "Promise", "dtypes", "gaussian", "hold", "hold_all", "promise", "rng", "tolerance", "vectors"]
-
 T = TypeVar("T")
 
 _SETTINGS = settings(

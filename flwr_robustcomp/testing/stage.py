@@ -19,8 +19,6 @@ from flwr_robustcomp.testing.promise import Promise, gaussian, hold, hold_all, p
 from flwr_robustcomp.testing.strategy import quiet
 from flwr_robustcomp.wire import from_arrays, to_arrays
 
-__all__ = ["STAGE_PROMISES", "check_stage"]
-
 _NODES = 10
 _ATTACKERS = 2
 _ROUNDS = 4

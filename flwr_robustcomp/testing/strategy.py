@@ -26,8 +26,6 @@ from flwr_robustcomp.testing.promise import Promise, gaussian, hold, hold_all, p
 from flwr_robustcomp.wire import to_arrays
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["STRATEGY_PROMISES", "check_strategy", "quiet"]
-
 _D = 60
 _FAR = 100.0
 """The attack check fails if a strategy's model step is more than this many times as long as the longest honest update."""

@@ -11,14 +11,13 @@ from typing import Literal
 import torch
 
 from flwr_robustcomp.compressors import Arraywise, Compressor, Drive, Eden
+from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.theory.catalogue import CATALOGUE
 from flwr_robustcomp.theory.conditions import Theorem, allowed_trims, largest_byzantine
-from flwr_robustcomp.theory.coverage import Adversary, Coverage, cover, deciding_form
+from flwr_robustcomp.theory.coverage import Coverage, cover, deciding_form
 from flwr_robustcomp.theory.lag import lag_factor
-
-__all__ = ["Advice", "Cost", "Down", "Remedy", "Traffic", "advise", "downlink", "gaussian_delta", "traffic", "uplink"]
 
 
 @dataclass(frozen=True)

@@ -30,18 +30,6 @@ from flwr_robustcomp.compressors import (
     TopK,
 )
 
-__all__ = [
-    "CATALOGUE",
-    "Entry",
-    "entropy_in_buckets",
-    "entropy_of_entries",
-    "entropy_of_values",
-    "label",
-    "subset_and_values",
-    "subset_bits",
-    "whole_body",
-]
-
 Entropy = Callable[[Compressor, Payload], float]
 """A function (compressor, payload) that returns the bits an ideal coder needs for the payload, without the header."""
 

@@ -8,17 +8,6 @@ from typing import Literal, get_args
 
 from flwr_robustcomp.errors import require
 
-__all__ = [
-    "Form",
-    "Theorem",
-    "allowed_trims",
-    "contraction",
-    "is_covered",
-    "largest_alpha",
-    "largest_byzantine",
-    "needed_delta",
-]
-
 Theorem = Literal[1, 2]
 """The number of the paper's convergence theorem, and of the algorithm that it covers.
 

@@ -12,8 +12,6 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.theory.conditions import Form, Theorem, needed_delta
 from flwr_robustcomp.theory.trimmed_feedback import delta_for_feedback
 
-__all__ = ["Adversary", "Coverage", "cover", "deciding_form", "delta_to_measure", "shortfall"]
-
 
 @dataclass(frozen=True)
 class Coverage:

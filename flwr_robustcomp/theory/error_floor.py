@@ -7,8 +7,6 @@ import math
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.theory.conditions import Form, Theorem
 
-__all__ = ["convergence_bound", "epsilon_1", "epsilon_2", "error_floor", "failure_probability"]
-
 
 def epsilon_1(
     nu: float, dimension: int, samples: int, lipschitz: float, *, diameter: float | None = None, directional: bool = False

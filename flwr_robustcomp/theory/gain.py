@@ -12,8 +12,6 @@ from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 
-__all__ = ["SortRule", "gain", "typical_length"]
-
 SortRule = Literal["reported", "larger", "compressed"]
 """The norm that replies are sorted by: the reported ||x||, the larger of it and ||Q(x)||, or ||Q(x)||."""
 

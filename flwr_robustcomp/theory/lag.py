@@ -6,8 +6,6 @@ import math
 
 from flwr_robustcomp.errors import require
 
-__all__ = ["lag_factor", "memoryless_floor", "replica_lag"]
-
 
 def lag_factor(delta: float) -> float:
     """Return how far the nodes' copy of the model can lag behind the server's, as a multiple of the longest model step.

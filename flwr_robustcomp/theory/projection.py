@@ -7,8 +7,6 @@ from dataclasses import dataclass
 
 from flwr_robustcomp.errors import require
 
-__all__ = ["ProjectedDescent", "largest_gradient", "progress"]
-
 
 def progress(delta: float, alpha: float, beta: float, *, drawn: bool = False) -> float:
     """Return eta in <grad F, g> >= eta ||grad F||^2 - error, for the norm-trimmed mean g of gradients compressed by projection.

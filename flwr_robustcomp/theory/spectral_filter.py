@@ -7,8 +7,6 @@ from collections.abc import Sequence
 
 from flwr_robustcomp.errors import require
 
-__all__ = ["filtered_contraction", "filtered_floor", "honest_loss", "payload_scatter", "rounding_scatter", "stopped_bias"]
-
 
 def stopped_bias(slack: float, byzantine: int, kept: int, scatter: float) -> float:
     """Return the largest shift of the mean that b Byzantine vectors among k kept ones can cause once the spectral filter stops.

@@ -6,8 +6,6 @@ import math
 
 from flwr_robustcomp.theory.conditions import Form, largest_alpha, needed_delta
 
-__all__ = ["as_markdown"]
-
 _SETTINGS = ((5, 7), (10, 12), (20, 22), (5, 5), (10, 10), (20, 20), (40, 40))
 """The (Byzantine, trimmed) counts among 200 nodes to tabulate: the paper's experiments (section 7), then equal counts."""
 

@@ -10,8 +10,6 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.theory.lag import lag_factor
 from flwr_robustcomp.theory.projection import largest_gradient
 
-__all__ = ["ErrorFeedback", "TrimmedErrorFeedback", "delta_for_feedback", "feedback_contraction"]
-
 
 def feedback_contraction(delta: float, alpha: float, beta: float, *, projects: bool = False, drawn: bool = False) -> float:
     """Return the relative gradient error kappa that trimming can cause under error feedback; descent needs kappa < 1.

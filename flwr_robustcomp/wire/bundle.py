@@ -29,26 +29,6 @@ from flwr_robustcomp.wire.flower.containers import content_of, records_in
 from flwr_robustcomp.wire.flower.records import SentAs, can_substitute
 from flwr_robustcomp.wire.plain import array_of, fields_of
 
-__all__ = [
-    "FEWEST",
-    "READS",
-    "STYPE",
-    "Bundled",
-    "Entry",
-    "bundled",
-    "entries_of",
-    "has_bundles",
-    "index_size",
-    "is_bundle",
-    "join",
-    "offering",
-    "read",
-    "record_of",
-    "saves_requests",
-    "unbundled",
-    "write",
-]
-
 STYPE = "robustcomp/bundle/1"
 
 READS = "robustcomp.reads-bundles"

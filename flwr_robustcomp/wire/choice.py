@@ -16,8 +16,6 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
 from flwr_robustcomp.wire.offer import offered
 
-__all__ = ["OFFER", "RECORD", "REMEDY", "Label", "choices", "label_name", "labels", "read", "write"]
-
 OFFER = "robustcomp.choices"
 """Key in the server's message: present if the server reads `RECORD`."""
 

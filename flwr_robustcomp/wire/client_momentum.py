@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from flwr.app import ConfigRecord
 
-__all__ = ["RECORD", "declaration"]
-
 RECORD = "robustcomp.averaged"
 
 

@@ -18,8 +18,6 @@ from flwr_robustcomp.compressors.payload import DTYPE_NAMES
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire import npy
 
-__all__ = ["STYPE", "decode", "encode", "growth", "read", "write"]
-
 STYPE = "robustcomp/deflated/1"
 
 _DTYPES = frozenset({*INTEGERS, *DTYPE_NAMES})

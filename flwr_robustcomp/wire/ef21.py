@@ -31,7 +31,6 @@ from flwr_robustcomp.wire.typed_record import TypedRecord
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["ESTIMATE", "Estimate", "halved", "mended", "moved"]
 
 ESTIMATE = RESEARCH_RECORD
 """Name of the ConfigRecord, in requests and replies, that holds the digest of an EF21 estimate."""

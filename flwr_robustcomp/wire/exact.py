@@ -29,22 +29,6 @@ from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.padding import IdleSlices, Padding
 from flwr_robustcomp.errors import WireError
 
-__all__ = [
-    "FURTHER_FORMAT",
-    "FURTHER_RECORD",
-    "INTEGERS_FORMAT",
-    "PADDING_FORMAT",
-    "RECORD",
-    "array_name",
-    "padding_fits",
-    "read",
-    "read_padding",
-    "read_untouched",
-    "write",
-    "write_padding",
-    "write_untouched",
-]
-
 RECORD = "robustcomp.buffers"
 
 PADDING_FORMAT = "robustcomp/padding/1"

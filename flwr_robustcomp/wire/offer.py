@@ -12,28 +12,8 @@ from collections.abc import Mapping
 from flwr.app import ConfigRecord, RecordDict
 
 from flwr_robustcomp.compressors.arraywise.folding import MOST_FOLDS, Subspace
-from flwr_robustcomp.compressors.arraywise.form import STEPS
+from flwr_robustcomp.ops.planes import STEPS
 from flwr_robustcomp.wire.flower.containers import config_in, config_of, content_of
-
-__all__ = [
-    "BITS",
-    "BRANCH",
-    "BUNDLES",
-    "FOLDS",
-    "KEEP",
-    "READS",
-    "RESEARCH_RECORD",
-    "RESUMED",
-    "ROUND_RECORD",
-    "TRAINING",
-    "bits",
-    "folds_of",
-    "offered",
-    "reads",
-    "subspace",
-    "with_offer",
-    "withdraw",
-]
 
 ROUND_RECORD = "robustcomp.round"
 """Name of the ConfigRecord with the server's metadata for client mods, such as the formats it decodes and the round number."""

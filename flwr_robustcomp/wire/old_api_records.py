@@ -16,25 +16,6 @@ from flwr_robustcomp._internal.lazy import torch
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = [
-    "EVALUATE_CONFIG",
-    "EVALUATE_MODEL",
-    "EXACT_METRIC",
-    "FIT_CONFIG",
-    "FIT_METRICS",
-    "FIT_MODEL",
-    "FIT_REPLY",
-    "NORM_METRIC",
-    "SECAGG_CONFIG",
-    "SECAGG_REFUSED",
-    "STYPES_METRIC",
-    "WEIGHT_KEY",
-    "array_names",
-    "named",
-    "numbers_of",
-    "stypes_from_text",
-    "stypes_to_text",
-]
 
 FIT_MODEL = "fitins.parameters"
 FIT_CONFIG = "fitins.config"

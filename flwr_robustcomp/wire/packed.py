@@ -25,23 +25,6 @@ from flwr_robustcomp.construction import constructing
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.wire.plain import array_of
 
-__all__ = [
-    "IDENTITY",
-    "MODEL_ARRAY",
-    "NORM_RECORD",
-    "PackedReader",
-    "compressor_of",
-    "is_packed",
-    "norm_key",
-    "pack",
-    "pack_encoded",
-    "packed_fields",
-    "read_packed",
-    "stype_of",
-    "unpack_trusted",
-    "unpack_values",
-]
-
 MODEL_ARRAY = "robustcomp.model"
 """Name of the reply's Array that holds the whole model's update when it is compressed as one vector."""
 

@@ -7,8 +7,6 @@ from typing import Any
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
-__all__ = ["array_of", "fields_of", "from_plain", "to_plain"]
-
 
 def array_of(dtype: str, shape: tuple[int, ...], stype: str, data: bytes, kind: type[Array] = Array) -> Array:
     """Return an Array with these fields, which must have exactly these types."""

@@ -7,8 +7,6 @@ from typing import NamedTuple
 
 from flwr.app import ConfigRecord, RecordDict
 
-__all__ = ["RECORD", "REPLACE_ONE", "REPLIES_RECORD", "SPENT_RECORD", "Spent", "read", "records"]
-
 RECORD = "robustcomp.epsilon"
 """Name of the ConfigRecord of a training reply with the node's total ``epsilon`` so far, and its ``delta``."""
 

@@ -11,8 +11,6 @@ from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire import offer
 from flwr_robustcomp.wire.flower.containers import config_in, config_of
 
-__all__ = ["KEY", "OLDEST", "RECORD", "answer", "check_node", "is_asked", "is_older", "is_too_old"]
-
 KEY = "robustcomp.tell-release"
 """The config key that the server sets to true, in any ConfigRecord of a request, to ask for the node's package version."""
 

@@ -15,8 +15,6 @@ from flwr_robustcomp.compressors.coding.values import Values, bands, narrowed
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name
 from flwr_robustcomp.errors import WireError
 
-__all__ = ["ALL_ROWS", "STYPES", "as_rows", "nearest", "read", "write"]
-
 _WHOLE = "robustcomp/rounded/1"
 _ROWS = "robustcomp/rounded/2"
 STYPES = (_WHOLE, _ROWS)

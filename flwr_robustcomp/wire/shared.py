@@ -11,8 +11,6 @@ from flwr.app import Array, ArrayRecord
 from flwr_robustcomp.wire.flower.containers import record_of
 from flwr_robustcomp.wire.plain import array_of, fields_of
 
-__all__ = ["SharedArray", "shared_record"]
-
 
 class SharedArray(Array):
     """A read-only Array that is deduplicated on unpickling: equal arrays become one object per process.

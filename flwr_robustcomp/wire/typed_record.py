@@ -11,8 +11,6 @@ from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import WireError, printable
 from flwr_robustcomp.wire.flower.containers import config_of
 
-__all__ = ["TypedRecord"]
-
 
 class TypedRecord(BaseModel):
     """Base class of immutable, validated values that are sent or stored as one ConfigRecord.

@@ -6,8 +6,6 @@ from flwr.app import Array
 
 from flwr_robustcomp.wire import npy
 
-__all__ = ["STYPE", "is_marker", "marked"]
-
 STYPE = "robustcomp/unchanged/1"
 """A server that reads the marker lists this among its stypes (`offer.READS`)."""
 

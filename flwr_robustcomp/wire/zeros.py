@@ -19,8 +19,6 @@ from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire import npy
 from flwr_robustcomp.wire.exact import RECORD
 
-__all__ = ["ARRAY", "EVERY_ZERO", "FIELD", "FORMAT", "UNTOUCHED_FORMAT", "attached", "detached", "is_listed", "read", "write"]
-
 FORMAT = "robustcomp/zeros/1"
 """A server that reads masks lists this among its stypes (`offer.READS`)."""
 

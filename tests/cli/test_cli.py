@@ -17,9 +17,8 @@ import pytest
 from rich.console import Console
 
 from flwr_robustcomp.cli import console
-from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
+from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.records.resolved import CELLS_FILE
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.theory.catalogue import CATALOGUE, label
 from tests.simulations.bad_inputs import BAD, COMMON

@@ -9,8 +9,8 @@ from flwr.app import RecordDict
 
 from flwr_robustcomp import Aggregator, ConfigurationError, Identity, RobustCompressed
 from flwr_robustcomp.defence.choice import StageChoice
-from flwr_robustcomp.defence.default import STAGES
 from flwr_robustcomp.defence.stage import SteppedModel
+from flwr_robustcomp.defence.stages import STAGES
 from flwr_robustcomp.stages import NormLimit, Stage
 from flwr_robustcomp.strategies import SkippedRound
 from tests.support.defended_runs import D, Run

@@ -9,10 +9,10 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from flwr_robustcomp import ConfigurationError, configured_strategy
 from flwr_robustcomp.defence import outcome
+from flwr_robustcomp.defence.default import DEFENCE
 from flwr_robustcomp.defence.server_step import Momentum
 from flwr_robustcomp.stages import Reputation
 from flwr_robustcomp.strategies import Stage, default_defence
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from tests.support.defended_runs import D, Run, iid, survivors_of
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise, record, values

@@ -7,10 +7,11 @@ import pytest
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
 
 from flwr_robustcomp import Aggregator, ConfigurationError, Identity, RobustCompressed, TopK, configured_strategy
+from flwr_robustcomp.defence.default import DEFENCE
 from flwr_robustcomp.defence.survivors import OutsideScores, RelaxedLimits
 from flwr_robustcomp.filters.vectors import MOST_SHARE
 from flwr_robustcomp.stages import Reputation
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE, default_filters
+from flwr_robustcomp.strategies.robust_compressed import default_filters
 from tests.support.defended_runs import D, Run, converging, iid, spied, survivors_of
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise

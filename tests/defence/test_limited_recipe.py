@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from flwr_robustcomp.strategies.robust_compressed import RECIPE
+from flwr_robustcomp.defence.default import RECIPE
 from tests.support.federation import Federation, noise
 
 NODES = 5

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp import Aggregator, Arraywise, Checkpointed, ConfigurationError, QuorumError, RobustCompressed
-from flwr_robustcomp.defence.default import STAGES
+from flwr_robustcomp.defence.default import DEFENCE
+from flwr_robustcomp.defence.stages import STAGES
 from flwr_robustcomp.strategies import SkippedRound, Stage, default_defence
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.testing import check_stage
 from flwr_robustcomp.testing.promise import BrokenPromise
 from tests.support.federation import Federation, noise, values

@@ -8,9 +8,9 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import Aggregator, Arraywise, Checkpointed, ConfigurationError, RobustCompressed, TopK, configured_strategy
+from flwr_robustcomp.defence.default import DEFENCE
 from flwr_robustcomp.defence.round import Conditions
 from flwr_robustcomp.stages import Comparison, NormLimit, Reputation, default_defence
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from tests.support.federation import Federation, noise, values
 from tests.support.own_stage import MODEL, Thaw, fit
 

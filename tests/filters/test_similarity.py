@@ -20,8 +20,7 @@ from flwr_robustcomp.filters import (
     Vectors,
     chain,
 )
-from flwr_robustcomp.filters.similarity import Cosines, spread_of, spread_seen
-from flwr_robustcomp.filters.spectral import eigenvalue_ratio
+from flwr_robustcomp.filters.similarity import Cosines, eigenvalue_ratio, spread_of, spread_seen
 from tests.support.effort import effort
 
 

@@ -8,8 +8,8 @@ import torch
 
 from flwr_robustcomp import ByShape, Checkpointed, Drive, NonZeros, RandomK, RobustCompressed, TopK
 from flwr_robustcomp.compressors import COMPRESSORS
+from flwr_robustcomp.defence.default import DEFENCE, RECIPE
 from flwr_robustcomp.defence.stages.limits import ArrayClipping
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
 from tests.support.drifting import drifting, dropped
 from tests.support.federation import Federation
 from tests.support.parts.compressors import TRAINING

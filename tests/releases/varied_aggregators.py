@@ -12,7 +12,7 @@ from flwr_robustcomp.filters import MultiKrum
 from tests.releases.aggregators import PICKLED_AFTER, SHAPES, SIZES, updates
 
 try:
-    from flwr_robustcomp.defence.default import STAGES
+    from flwr_robustcomp.defence.stages import STAGES
 except ImportError:  # releases up to 1.0.0 run this file too
     from flwr_robustcomp.strategies.defence.default import STAGES
 

@@ -25,8 +25,6 @@ from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import ConfigurationError, require
 
-__all__ = ["DistributedBackdoor", "EdgeCaseBackdoor", "ModelReplacement", "Neurotoxin"]
-
 
 class ModelReplacement(BackdoorTrigger):
     """Train a backdoor, and scale the update so that the mean becomes the attacker's model (Bagdasaryan et al. 2020).

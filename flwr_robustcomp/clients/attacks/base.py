@@ -14,8 +14,6 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire.flower import private_copy
 
-__all__ = ["ALWAYS", "Attack", "Kind", "Schedule", "with_copied_state"]
-
 
 @dataclass(frozen=True)
 class Schedule:

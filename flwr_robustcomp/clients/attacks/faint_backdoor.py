@@ -21,8 +21,6 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.input_profiles import ROWS, has_inputs_first, input_profiles, watched_arrays
 from flwr_robustcomp.randomness import generator, seeded_globals
 
-__all__ = ["DecoyBackdoor", "FaintBackdoor", "ShapedBackdoor"]
-
 
 class FaintBackdoor(BackdoorTrigger):
     """Train twice, with and without the trigger, and send the clean update plus a part of the difference.

@@ -20,8 +20,6 @@ from flwr_robustcomp.clients.node import is_training, partition_of
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.wire.flower import private_copy, with_content
 
-__all__ = ["InputScale", "LearningRate", "StaleModel"]
-
 _FIRST_MODEL = "robustcomp.stale-model."
 
 

@@ -22,17 +22,6 @@ from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.errors import require, require_one_of
 from flwr_robustcomp.ops.norms import vector_norm
 
-__all__ = [
-    "FewWeights",
-    "GradientAscent",
-    "Overshoot",
-    "Per",
-    "PoisonedFL",
-    "collected_gradients",
-    "gradients_by_name",
-    "with_length_of",
-]
-
 Per = Literal["update", "array", "coordinate"]
 """The level at which an attack matches the honest update's norm: the whole update, each array, or each coordinate."""
 

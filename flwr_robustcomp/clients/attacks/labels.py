@@ -24,20 +24,6 @@ from flwr_robustcomp.clients.node import LABEL_RECORD, check_sender, partition_o
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator, hashed_places
 
-__all__ = [
-    "DEFAULT_PATTERN",
-    "LABEL_RECORD",
-    "RUNNING",
-    "Backdoor",
-    "BackdoorTrigger",
-    "FlippedLabels",
-    "LabelAttack",
-    "Poison",
-    "RandomLabels",
-    "ShiftedLabels",
-    "with_trigger",
-]
-
 DEFAULT_PATTERN = "contrast"
 _CORNERS = (DEFAULT_PATTERN, "corner")
 _PATTERNS = (*_CORNERS, "centre", "blend")

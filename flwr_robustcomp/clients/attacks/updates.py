@@ -22,8 +22,6 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.randomness import generator
 
-__all__ = ["GaussianNoise", "Scaling", "SignFlip", "UpdateAttack", "Zero"]
-
 _Transform = Callable[[Tensor, np.random.Generator], Tensor]
 
 

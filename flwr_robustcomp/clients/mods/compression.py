@@ -41,8 +41,6 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-__all__ = ["CompressionMod"]
-
 count_packed_arrays()  # on import, because Flower's mod sees the first message before ours does
 
 _OUR_KEYS = {RARELY_SAMPLED, offer.BITS, offer.FOLDS, offer.READS, wire.release.KEY}

@@ -32,8 +32,6 @@ from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.construction import constructing
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
 
-__all__ = ["TABLE", "ClientSettings", "configured_mod"]
-
 TABLE = "robustcomp"
 """The name of this package's table in the run config."""
 

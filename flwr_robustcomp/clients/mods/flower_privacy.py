@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from flwr.app import RecordDict
     from torch import Tensor
 
-__all__ = ["check_local_noise", "check_mod_order", "within_clip"]
 
 _SLACK = 1e-6
 """The relative tolerance on the clipping norm, for rounding in float32."""

@@ -29,8 +29,6 @@ from flwr_robustcomp.randomness import generator, secret_gaussians
 from flwr_robustcomp.wire.flower.supernode import flower_home, is_deployed
 from flwr_robustcomp.wire.privacy import REPLIES_RECORD
 
-__all__ = ["LocalPrivacy", "ledger_path", "ledgers_of", "spend"]
-
 _IN_HOME = "robustcomp-privacy"
 """The ledgers' folder in Flower's home. It lies apart from the state files, which may be deleted."""
 

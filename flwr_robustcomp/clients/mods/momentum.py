@@ -14,8 +14,6 @@ from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.wire import client_momentum
 
-__all__ = ["MOMENTUM", "ClientMomentum", "momentum_step"]
-
 MOMENTUM = NodeVector("robustcomp.momentum", "m", "Momentum")
 """The state entry for the momentum m, which a node keeps between rounds."""
 

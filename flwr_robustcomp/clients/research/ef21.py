@@ -23,7 +23,6 @@ from flwr_robustcomp.wire.typed_record import TypedRecord
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["FORMED", "KEPT", "SENT", "KeptEstimate"]
 
 KEPT = NodeVector("robustcomp.estimate", "g", "Estimate")
 """Where a node stores its copy of the server's EF21 estimate g, as it was at the server's last request."""

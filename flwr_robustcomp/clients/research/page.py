@@ -22,8 +22,6 @@ from flwr_robustcomp.randomness import forked_torch, generator, global_random_st
 from flwr_robustcomp.wire.flower import LOG, addressed
 from flwr_robustcomp.wire.flower.containers import records_in
 
-__all__ = ["FULL_BATCH", "PAGE", "wants_full_batch"]
-
 FULL_BATCH = "full-batch"
 """The config key by which PAGE asks the training function for a full-batch gradient."""
 

@@ -15,19 +15,6 @@ from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 
-__all__ = [
-    "Expansion",
-    "Loss",
-    "Product",
-    "check_newton",
-    "check_smoothness",
-    "cubic_direction",
-    "cubic_weights",
-    "krylov",
-    "newton_direction",
-    "newton_weights",
-]
-
 Loss = Callable[[dict[str, Tensor]], Tensor]
 """A function from weights to the mean loss on the node's data, a scalar that `torch.func` can differentiate twice."""
 

@@ -1,5 +1,1 @@
 """State that a client keeps between rounds."""
-
-from __future__ import annotations
-
-__all__ = []

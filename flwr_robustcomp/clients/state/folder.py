@@ -41,27 +41,6 @@ from flwr_robustcomp.wire.flower.containers import records_in
 from flwr_robustcomp.wire.flower.supernode import flower_home, supernode_address
 from flwr_robustcomp.wire.typed_record import TypedRecord
 
-__all__ = [
-    "ABANDONED",
-    "OPEN_FOLDER",
-    "SETTING",
-    "SMALLEST",
-    "Filed",
-    "call_with_own_copy",
-    "clean_up",
-    "count_loss",
-    "default_folder",
-    "expired",
-    "filed_now",
-    "hollow",
-    "in_memory",
-    "is_mapped",
-    "protect",
-    "release_pages",
-    "state_folder",
-    "with_vectors",
-]
-
 ABANDONED = 7 * 24 * 3600
 """The seconds after which unused state files are always deleted."""
 

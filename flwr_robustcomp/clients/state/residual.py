@@ -24,7 +24,6 @@ from flwr_robustcomp.ops.norms import array_norm
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["RESIDUAL", "Residual", "feedback_helps"]
 
 RESIDUAL = NodeVector("robustcomp.residual", "e", "Residual")
 """The state entry for the error feedback residual e, which a node keeps between rounds."""

@@ -27,8 +27,6 @@ from flwr_robustcomp.wire.offer import BRANCH, RESUMED, TRAINING, offered
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["RUN", "NodeVector", "in_training", "is_inherited", "note_run", "remember_model"]
-
 
 @dataclass(frozen=True)
 class NodeVector:

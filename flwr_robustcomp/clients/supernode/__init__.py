@@ -5,7 +5,3 @@
 asks for a fork. Each fork serves one message. A spare process would need no fork, but it would repeat the imports for each
 message, and a round's messages follow each other faster than that.
 """
-
-from __future__ import annotations
-
-__all__ = []

@@ -16,8 +16,6 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
-__all__ = ["LIBRARIES", "NVML_CHECK", "AppSource", "EnvironmentChange", "Import", "watch_environment"]
-
 LIBRARIES = ("flwr", "flwr_robustcomp", "numpy", "pandas", "scipy", "sklearn", "torch")
 """The packages that may be imported before a fork. Others may start threads, open a GPU or keep a random generator."""
 

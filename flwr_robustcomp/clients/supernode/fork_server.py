@@ -18,8 +18,6 @@ from flwr_robustcomp._internal.lazy import torch_is_loaded
 from flwr_robustcomp.clients.supernode.launcher import SOCKET
 from flwr_robustcomp.randomness import Sampler, reseed_global_generators, sampler_state, set_global_random_state
 
-__all__ = ["serve"]
-
 _GRACE = 2.0
 """Seconds between SIGTERM and SIGKILL for the forks of a server that ends."""
 

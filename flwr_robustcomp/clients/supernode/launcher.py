@@ -17,7 +17,6 @@ from collections.abc import Mapping, Sequence
 if sys.platform != "win32":
     import fcntl
 
-__all__ = ["COMMANDS", "LOCK", "SOCKET", "hold_lock", "request_fork", "write_command"]
 
 COMMANDS, LOCK, SOCKET = "bin", "busy", "socket"
 """Names in a fork server's folder: the commands for ``PATH``, the file that a message's process locks, and the socket."""

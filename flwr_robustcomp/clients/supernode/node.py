@@ -24,7 +24,6 @@ from flwr_robustcomp.wire.flower.commands import CLIENT_APP, SUPERNODE, hook_sup
 if sys.platform != "win32":
     import fcntl
 
-__all__ = ["WarmNode", "run_supernode"]
 
 _PATIENCE = 600.0
 """Seconds that a message waits for the last one's process. One that takes longer to save its state counts as hung."""

@@ -19,8 +19,6 @@ from flwr_robustcomp.errors import printable
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.commands import CLIENT_APP, load_command, prepare_client_app
 
-__all__ = ["FAB", "FAILURE", "main"]
-
 FAB, FAILURE = "app.fab", "failure"
 """Names in the node's folder: the app, and the reason for which the template gave up."""
 

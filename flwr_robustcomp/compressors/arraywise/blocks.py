@@ -15,8 +15,6 @@ from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
 from flwr_robustcomp.ops.hadamard import MAX_BLOCK, block_sizes
 from flwr_robustcomp.ops.runs import Runs, any_in_runs
 
-__all__ = ["SMALL_ARRAY", "WORD", "Blocks", "Piece", "blocks_of"]
-
 SMALL_ARRAY = 1024
 """Arrays of at most this many entries are sent exactly, without rotation or quantisation."""
 

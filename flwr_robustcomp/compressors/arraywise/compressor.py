@@ -46,8 +46,6 @@ from flwr_robustcomp.ops.planes import STEPS, worst_error
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Arraywise", "check_bits"]
-
 
 _FOLDED_PLANES = 2
 """One plane and half the folds would be about as noisy. But two keep the cosines that the defence is made for."""

@@ -34,23 +34,6 @@ from flwr_robustcomp.ops.folding import StripSigns, Way, add_strips
 from flwr_robustcomp.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.ops.norms import array_norm
 
-__all__ = [
-    "FEWEST_FOLDS",
-    "FOLDED_VERSION",
-    "LIFETIME",
-    "MOST_FOLDS",
-    "PACE",
-    "Folding",
-    "Shapes",
-    "Subspace",
-    "affordable_folds",
-    "can_fold",
-    "most_folds_of",
-    "next_folds",
-    "sampled_places",
-    "spread_of_weights",
-]
-
 # -- the sketch ----------------------------------------------------------------------------------------------------------------
 
 FOLDED_VERSION = 3

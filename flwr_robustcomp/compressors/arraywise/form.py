@@ -27,21 +27,7 @@ from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.ops.bitmaps import Bitmaps
 from flwr_robustcomp.ops.hadamard import MAX_BLOCK, rotate
 from flwr_robustcomp.ops.norms import array_norm, total, wide_squares
-from flwr_robustcomp.ops.planes import STEPS, encode, level_norms
-
-__all__ = [
-    "FOLDED_MARK",
-    "QUIET",
-    "STEPS",
-    "Coded",
-    "Form",
-    "Planes",
-    "exact_numbers",
-    "is_folded",
-    "read_subspace",
-    "subspace_size",
-]
-
+from flwr_robustcomp.ops.planes import encode, level_norms
 
 Planes = npt.NDArray[np.uint64]
 """The bit planes of a vector quantised to b bits, one packed bitmap per bit: shape (b, coordinates / 64)."""

@@ -27,24 +27,6 @@ from flwr_robustcomp.ops.planes import PackedBlocks
 from flwr_robustcomp.ops.signs import accumulate_block_signs, sign_dots
 from flwr_robustcomp.ops.signs import gram as sign_gram
 
-__all__ = [
-    "FoldedSum",
-    "Products",
-    "Quantised",
-    "Stack",
-    "Witnesses",
-    "accumulate",
-    "array_norms",
-    "decode",
-    "decode_array",
-    "dots",
-    "exact_entries",
-    "gram",
-    "gram_of_pieces",
-    "quantised_gram",
-    "touched_rows",
-]
-
 # -- payloads as tables --------------------------------------------------------------------------------------------------------
 
 _ENTRIES = 1 << 18

@@ -17,8 +17,6 @@ from flwr_robustcomp.ops.clipping import PackedWindow
 from flwr_robustcomp.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.ops.planes import PackedBlocks, decode
 
-__all__ = ["DecodedWindows", "Window", "Windows"]
-
 _ENTRIES = 1 << 18
 """Target number of entries decoded at a time, over all updates: 1 MiB in float32, which fits a core's cache."""
 

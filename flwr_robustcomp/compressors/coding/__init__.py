@@ -1,5 +1,1 @@
 """Lossless codes for the contents of a payload: packed bits, floats, sparse indices and quantisation levels."""
-
-from __future__ import annotations
-
-__all__ = []

@@ -12,23 +12,6 @@ import numpy.typing as npt
 
 from flwr_robustcomp.errors import WireError
 
-__all__ = [
-    "check_padding",
-    "choose_by_bits",
-    "count_bits",
-    "look_up",
-    "pack_bits",
-    "pack_codes",
-    "pack_uints",
-    "packed_size",
-    "padding_is_zero",
-    "set_codes",
-    "unpack_bits",
-    "unpack_uints",
-    "view_bytes",
-    "words_at",
-]
-
 Value = TypeVar("Value", bound=np.generic)
 
 

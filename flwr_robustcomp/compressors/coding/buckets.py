@@ -19,28 +19,6 @@ from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.ops.norms import array_norm, wide_squares
 
-__all__ = [
-    "Magnitudes",
-    "add_levels",
-    "bucket_norms",
-    "bucket_of_exponent",
-    "bucket_peaks",
-    "bucket_sizes",
-    "bucket_starts",
-    "bucket_values",
-    "check_bucket",
-    "coin_flips",
-    "exponent_of_bucket",
-    "in_bucket",
-    "levels_at_random",
-    "magnitudes_of",
-    "root_mean_squares",
-    "round_at_random",
-    "signs_at_random",
-    "spread",
-    "values_size",
-]
-
 _LEAST, _MOST = 8, 1 << 20
 
 _SQUARABLE = (2.0**-480, 2.0**480)

@@ -23,17 +23,6 @@ import numpy.typing as npt
 from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
 from flwr_robustcomp.errors import WireError
 
-__all__ = [
-    "AnsCoder",
-    "cumulative_frequencies",
-    "decode_chunks",
-    "decode_ranks",
-    "decode_symbols",
-    "encode_ranks",
-    "encode_symbols",
-    "histogram",
-]
-
 _PRECISION = 24
 _WORD = 32
 

@@ -38,23 +38,6 @@ from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.ops.bitmaps import Bitmaps
 from flwr_robustcomp.ops.signs import accumulate_block_signs
 
-__all__ = [
-    "LARGEST",
-    "CodedLevels",
-    "FixedLevels",
-    "Integers",
-    "LevelEntries",
-    "LevelForm",
-    "PackedLevels",
-    "Planes",
-    "TernaryBitmaps",
-    "accumulate_ternary",
-    "check_planes",
-    "encode_levels",
-    "non_zeros_of",
-    "unpacked",
-]
-
 Planes = tuple[bytes, bytes]
 """The bitmaps of a ternary vector's +1 entries and -1 entries, ceil(d / 8) bytes each."""
 

@@ -16,8 +16,6 @@ from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, padd
 from flwr_robustcomp.compressors.coding.values import Values
 from flwr_robustcomp.errors import WireError
 
-__all__ = ["Doubles", "Floats", "Integers", "Mask", "inflate", "read_mask", "read_zeros", "write_mask", "write_zeros"]
-
 _COUNT = struct.Struct("<I")
 
 Floats = npt.NDArray[np.floating]

@@ -16,8 +16,6 @@ from flwr_robustcomp.errors import WireError
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["UnknownInner", "check_length", "nest", "nested_compressor", "no_scalars", "unnest"]
-
 
 def nest(payload: Payload, compressor: Compressor) -> bytes:
     """Serialise a payload as its header followed by its body, for embedding in another payload."""

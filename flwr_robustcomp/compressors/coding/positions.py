@@ -34,23 +34,6 @@ from flwr_robustcomp.compressors.coding.bits import (
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.ops import accelerator
 
-__all__ = [
-    "SIXTEENTHS",
-    "Coding",
-    "Positions",
-    "Words",
-    "check_coding",
-    "fixed_size",
-    "largest_size",
-    "read_fixed",
-    "read_ones",
-    "read_positions",
-    "words_of",
-    "write_bits",
-    "write_fixed",
-    "write_positions",
-]
-
 # Tunstall's code maps 256 variable-length bit strings (words) to one byte each, so every byte decodes independently.
 #
 # The words are the leaves of a tree: every string begins with exactly one of them. The tree grows in 255 steps, each of which

@@ -19,19 +19,6 @@ import numpy.typing as npt
 
 from flwr_robustcomp.ops import accelerator
 
-__all__ = [
-    "BITS",
-    "RANGE",
-    "SEGMENT",
-    "TABLES",
-    "Levels",
-    "Words",
-    "frequencies_of",
-    "read_segments",
-    "words_of",
-    "write_segments",
-]
-
 # Levels that are mostly 0 carry one or two bits each, but a coding step takes the same time however few bits it writes. So a
 # symbol is a *word* of one to eight levels. The words are the leaves of a tree, which starts with the single levels. The most
 # probable leaf is repeatedly replaced by its extensions, up to 256 leaves (Tunstall 1967). A word is not extended beyond eight

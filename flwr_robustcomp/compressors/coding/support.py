@@ -31,8 +31,6 @@ from flwr_robustcomp.compressors.coding.bits import (
 from flwr_robustcomp.compressors.coding.positions import largest_size, read_positions, write_positions
 from flwr_robustcomp.errors import WireError
 
-__all__ = ["Shape", "largest_support", "read_support", "write_support"]
-
 Shape = tuple[int, ...]
 Mask = npt.NDArray[np.bool_]
 

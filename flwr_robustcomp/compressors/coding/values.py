@@ -20,29 +20,6 @@ from flwr_robustcomp.ops.norms import array_norm, vector_norm
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = [
-    "BAND",
-    "Values",
-    "as_numpy",
-    "as_tensor",
-    "as_view",
-    "bands",
-    "check_finite",
-    "check_scale",
-    "combine",
-    "distance",
-    "in_dtype",
-    "is_finite",
-    "narrowed",
-    "numpy_dtype",
-    "round_to",
-    "rounded",
-    "values_from_bytes",
-    "values_in_bytes",
-    "values_to_bytes",
-    "values_view",
-    "widened",
-]
 
 Values = npt.NDArray[Any]
 """A NumPy array of any dtype. bfloat16 values are held as float32, or else in the dtype that `numpy_dtype` gives."""

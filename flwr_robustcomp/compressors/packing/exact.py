@@ -32,27 +32,6 @@ from flwr_robustcomp.ops.norms import array_norm
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = [
-    "Fragility",
-    "as_loaded",
-    "can_fold_model",
-    "fragility",
-    "has_decaying_slice",
-    "has_scattered_zeros",
-    "is_decaying",
-    "is_non_negative",
-    "is_replaced",
-    "is_small_model",
-    "keeps_non_finite",
-    "least_sampled_energy",
-    "mean_square_step",
-    "moving_sums",
-    "replaced_arrays",
-    "same_values",
-    "size_beyond",
-    "unquantised_arrays",
-    "zeros_drown_steps",
-]
 
 _BLOCK = 1 << 15
 

@@ -30,21 +30,6 @@ from flwr_robustcomp.errors import ConfigurationError, require
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = [
-    "COMPLEX",
-    "DEFAULT_UNCOMPRESSED",
-    "INTEGERS",
-    "Layout",
-    "Shaped",
-    "Slot",
-    "app_dtype_of",
-    "app_shape",
-    "checked_patterns",
-    "from_floats",
-    "is_floating",
-    "shared_layout",
-    "to_floats",
-]
 
 DEFAULT_UNCOMPRESSED = ("*running_mean", "*running_var")
 """Name patterns of the arrays sent uncompressed by default: batch statistics, whose variances must not turn negative."""

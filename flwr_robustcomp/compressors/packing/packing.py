@@ -38,22 +38,6 @@ from flwr_robustcomp.ops.norms import squares
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = [
-    "DELTA_METRIC",
-    "RARELY_SAMPLED",
-    "Granularity",
-    "Packing",
-    "Part",
-    "Span",
-    "compress_rows",
-    "compress_spans",
-    "contractions",
-    "decompress_rows",
-    "decompress_spans",
-    "keeping_zeros",
-    "measured_deltas",
-    "parts_of",
-]
 
 RARELY_SAMPLED = "robustcomp.rarely-sampled"
 """Train config key, set if the server samples each node rarely. It asks for unbiased compression, not error feedback."""

@@ -29,20 +29,6 @@ from flwr_robustcomp.compressors.packing.exact import (
 )
 from flwr_robustcomp.errors import WireError
 
-__all__ = [
-    "PADDING_MARGIN",
-    "IdleSlices",
-    "Padding",
-    "decaying_slices",
-    "inner_products",
-    "is_weight_matrix",
-    "padded_entries",
-    "padding_of",
-    "read_slices",
-    "untouched_slices",
-    "write_slices",
-]
-
 Padding = Mapping[int, npt.NDArray[np.bool_]]
 """The padding of one array: by axis, a mask of the indices whose slices are zero."""
 

@@ -27,7 +27,6 @@ from flwr_robustcomp.compressors.packing.layout import is_floating
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Roles"]
 
 _PYTORCH = ("running_mean", "running_var")
 _NUMBER = re.compile(r"\d+(\.running_(mean|var))?")

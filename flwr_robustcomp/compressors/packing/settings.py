@@ -9,8 +9,6 @@ from typing import Any, cast
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Choice, Compressor
 
-__all__ = ["OWN_COMPRESSOR", "build_compressor", "component_name", "reported_norm", "with_own_compressor"]
-
 
 def build_compressor(field: str, component: Component) -> Compressor | Choice:
     """Build a compressor or per-array rule from its registered name or import path. Errors name the setting ``field``."""

@@ -16,8 +16,6 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.similarity import robust_deviation
 
-__all__ = ["Judge", "MajoritySigns"]
-
 _AGREEMENT_FACTOR = 2.0
 """Similar data explain an alignment of up to the square of this multiple of the best third's agreement with the root."""
 

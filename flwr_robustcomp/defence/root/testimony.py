@@ -32,25 +32,6 @@ from flwr_robustcomp.filters.own_arrays import vouched_own_norms
 from flwr_robustcomp.filters.similarity import EarlyMean, robust_deviation
 from flwr_robustcomp.ops.norms import vector_norm
 
-__all__ = [
-    "BARRED",
-    "FAVOURED",
-    "MIDWAY",
-    "Model",
-    "Records",
-    "Testimony",
-    "Trust",
-    "alignments",
-    "array_factors",
-    "bounded_buffers",
-    "chance_cosine",
-    "cosines_with",
-    "middle_third",
-    "moved_statistics",
-    "renewal_rates",
-    "upper_tercile",
-]
-
 BARRED = -1
 FAVOURED = 1
 

@@ -55,8 +55,6 @@ from flwr_robustcomp.filters.similarity import EarlyMean
 from flwr_robustcomp.filters.vectors import Weights
 from flwr_robustcomp.ops.norms import vector_norm
 
-__all__ = ["RootVerdict", "RootWitness"]
-
 _ID_BYTES = 8
 """The length of a node id in a checkpoint."""
 

@@ -24,8 +24,6 @@ from flwr_robustcomp.defence.survivors import Directions, RunContext, Survivors
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.similarity import EarlyMean
 
-__all__ = ["CatchUp"]
-
 _ROUNDING = 0.1
 """The share of a step by which rounding the model, to half precision or for a download, may miss its end."""
 

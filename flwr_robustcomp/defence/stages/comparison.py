@@ -26,8 +26,6 @@ from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.similarity import AGREEING, Cosines, EarlyMean
 
-__all__ = ["Comparison", "StoredUpdates"]
-
 _ADJUSTING = 0.2
 """An update below this share of the model's norm only adjusts it."""
 

@@ -20,8 +20,6 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.input_profiles import ROWS, Profiles, has_inputs_first, input_profiles, novelty, watched_arrays
 from flwr_robustcomp.randomness import generator
 
-__all__ = ["InputScreen", "watched_in"]
-
 # A finding's first round.
 _ORDINARY = 0.5  # a novelty that shows nothing
 _JUMP = 3  # a novelty that grows by this factor shows something new, also at a node that always stood out a little

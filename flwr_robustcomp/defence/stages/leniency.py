@@ -20,8 +20,6 @@ from flwr_robustcomp.defence.survivors import Directions, Excuse, RelaxedLimits,
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.similarity import AGREEING
 
-__all__ = ["IdleDiscount", "Leniency"]
-
 _STATISTICS_FACTOR = 2.0
 """The factor on the agreement that a model with running statistics needs."""
 

@@ -21,8 +21,6 @@ from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.own_arrays import vouched_own_norms
 from flwr_robustcomp.randomness import generator
 
-__all__ = ["NORM_MARGIN", "ArrayClipping", "ArrayLimit", "CoordinateLimit", "NormLimit"]
-
 
 @dataclass(frozen=True)
 class NormLimit(Stage):

@@ -11,8 +11,6 @@ from flwr_robustcomp.defence.stage import Stage, tuned
 from flwr_robustcomp.defence.summation import clipped_sum
 from flwr_robustcomp.defence.survivors import RelaxedLimits, Survivors
 
-__all__ = ["Overreach"]
-
 
 @dataclass(frozen=True)
 class Overreach(Stage):

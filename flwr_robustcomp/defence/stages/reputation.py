@@ -15,8 +15,6 @@ from flwr_robustcomp.defence.survivors import OutsideScores, RelaxedLimits, Surv
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.similarity import Cosines
 
-__all__ = ["Reputation"]
-
 
 class _Scores(NamedTuple):
     """A decaying sum of a node's scores, and the variance that chance would give it."""

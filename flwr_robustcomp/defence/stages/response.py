@@ -24,8 +24,6 @@ from flwr_robustcomp.filters.similarity import robust_deviation
 from flwr_robustcomp.ops.norms import array_norm
 from flwr_robustcomp.randomness import generator
 
-__all__ = ["Response"]
-
 _MOST_ARRAYS = 8
 """The sample comes from so many arrays, because each one costs time for every update, however little of it is read."""
 

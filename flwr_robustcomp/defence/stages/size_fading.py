@@ -11,8 +11,6 @@ from flwr_robustcomp.defence.stage import Stage, tuned
 from flwr_robustcomp.defence.survivors import Survivors
 from flwr_robustcomp.filters.base import shortening
 
-__all__ = ["SizeFading"]
-
 
 @dataclass(frozen=True)
 class SizeFading(Stage):

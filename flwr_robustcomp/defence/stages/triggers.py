@@ -42,8 +42,6 @@ from flwr_robustcomp.filters.triggers import (
 )
 from flwr_robustcomp.randomness import generator
 
-__all__ = ["TriggerScreen"]
-
 _MOST_READ = 32
 """A round reads the updates of so many nodes."""
 

@@ -8,8 +8,6 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-__all__ = ["clipped_weights", "model_cosines", "near_median", "sign_agreements"]
-
 _ROUNDING = 1e-12
 """Equal scores, and a pair of scores, lie exactly one deviation from their median. Rounding must not decide on them."""
 

@@ -15,8 +15,6 @@ from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.filters import Bounds, Matrix
 from flwr_robustcomp.filters.vectors import Selection
 
-__all__ = ["Mass", "Mean", "Rule", "surviving_shares"]
-
 
 @dataclass(frozen=True)
 class Mass:

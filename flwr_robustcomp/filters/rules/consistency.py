@@ -10,8 +10,6 @@ from torch import Tensor
 
 from flwr_robustcomp.filters.vectors import Matrix
 
-__all__ = ["hessian_product", "upper_cluster"]
-
 _REFERENCES = 20
 """The number of uniform samples with which the gap statistic compares the scores."""
 

@@ -21,17 +21,6 @@ from flwr_robustcomp.ops.namespace import Floats
 from flwr_robustcomp.ops.norms import total, wide_magnitudes
 from flwr_robustcomp.ops.signs import add_uncut
 
-__all__ = [
-    "FEW_ROWS",
-    "Median",
-    "TrimmedMean",
-    "add_trimmed_mean",
-    "add_uncut_signs",
-    "sorted_columns",
-    "trimmed_columns",
-    "used_columns",
-]
-
 FEW_ROWS = 32
 """Up to so many rows, NumPy's sort spends its time on starting each column, and takes 2 to 10 times as long as a network."""
 

@@ -23,34 +23,6 @@ from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.observers.charts.series import Axis
 from flwr_robustcomp.wire.flower.supernode import flower_home
 
-__all__ = [
-    "CONFIG",
-    "DARK",
-    "HEIGHT",
-    "HIDDEN",
-    "LIGHT",
-    "LONGEST",
-    "LOOKS",
-    "NO_ADDRESS_SPACE",
-    "ZOOM",
-    "Place",
-    "Spec",
-    "apart",
-    "axis",
-    "beside",
-    "can_draw",
-    "converter",
-    "drawing",
-    "escaped",
-    "frame",
-    "library",
-    "look",
-    "number",
-    "printed",
-    "scale",
-    "style_sheet",
-]
-
 _ENTRY = "window.vegaEmbed = vegaEmbed;"
 
 _ADDRESS_SPACE = 65 << 30

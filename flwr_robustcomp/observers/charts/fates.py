@@ -13,8 +13,6 @@ from typing import ClassVar
 
 from flwr_robustcomp.observers.records.record import RoundRecord, node_names
 
-__all__ = ["Fates", "Span", "Weights", "fates_of", "node_labels", "relative_weights", "row_labels", "weights_of"]
-
 _MOST = 40
 """The most nodes shown in a chart of excluded updates. If there are more, those excluded most often are shown."""
 

@@ -9,20 +9,6 @@ from typing import Any
 
 from flwr_robustcomp.observers.records.record import RoundRecord, measured
 
-__all__ = [
-    "Axis",
-    "Chart",
-    "Point",
-    "Points",
-    "Series",
-    "abandoned_series",
-    "axis_of",
-    "metric_series",
-    "norm_series",
-    "number",
-    "or_diverged",
-]
-
 _GREY = 7
 """The style index of a grey, dotted line."""
 

@@ -2,7 +2,3 @@
 
 A folder of records is untrusted, so reading it never imports or builds anything that it names.
 """
-
-from __future__ import annotations
-
-__all__ = []

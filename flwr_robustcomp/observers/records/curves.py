@@ -19,22 +19,6 @@ from flwr_robustcomp.migrations.records import upgraded_cell
 from flwr_robustcomp.observers.records.record import Recorder, RoundRecord, SkippedLine, read_records, writing
 from flwr_robustcomp.observers.records.schema import FORMAT, CellLine, RoundLine
 
-__all__ = [
-    "CELLS_FILE",
-    "ROUNDS_FILE",
-    "SIMULATIONS",
-    "Curves",
-    "LoneRecorder",
-    "Observe",
-    "Presence",
-    "cell_line",
-    "enter_round",
-    "is_present",
-    "read_cells",
-    "read_curves",
-    "simulating",
-]
-
 ROUNDS_FILE = "rounds.jsonl"
 """The file with one line per round of each run, appended as the round ends: ``{"cell": key, "round": t, ...}``."""
 

@@ -14,19 +14,6 @@ from typing import Any, BinaryIO, Self
 from flwr_robustcomp._internal.files import open_own
 from flwr_robustcomp.errors import ConfigurationError, printable
 
-__all__ = [
-    "RecordError",
-    "Recorder",
-    "RoundRecord",
-    "SkippedLine",
-    "decoded",
-    "format_metric",
-    "measured",
-    "node_names",
-    "read_records",
-    "writing",
-]
-
 RoundRecord = dict[str, Any]
 """The record of one round, as a JSON object. It holds ``round``, the problem's metrics and, from round 1:
 

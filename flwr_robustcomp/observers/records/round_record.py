@@ -14,20 +14,6 @@ from flwr_robustcomp.roster import PARTITION
 from flwr_robustcomp.strategies import RoundReport
 from flwr_robustcomp.strategies.finding import Finding, grouped, ranked
 
-__all__ = [
-    "COLUMNS",
-    "RECORDED",
-    "Volume",
-    "dense_bytes",
-    "deployed_record",
-    "finding_rows",
-    "findings_in",
-    "is_saving",
-    "senders",
-    "simulated_record",
-    "volume",
-]
-
 RECORDED = tuple(field.name for field in fields(Finding) if field.name not in ("node", "round_"))
 """The fields of a finding in a record, which has its node as the key."""
 

@@ -9,17 +9,6 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_valida
 
 from flwr_robustcomp.errors import printable
 
-__all__ = [
-    "BY_ROUND",
-    "FORMAT",
-    "CellLine",
-    "CostLine",
-    "EventLine",
-    "ProblemFacts",
-    "RoundLine",
-    "StartLine",
-]
-
 FORMAT = 11
 """The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``.
 

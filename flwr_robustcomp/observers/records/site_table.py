@@ -11,8 +11,6 @@ from flwr_robustcomp.observers.records.record import RoundRecord, node_names
 from flwr_robustcomp.observers.records.state import RunState
 from flwr_robustcomp.wire.privacy import REPLACE_ONE, Spent
 
-__all__ = ["SiteAccount", "site_accounts"]
-
 
 @dataclass
 class SiteAccount:

@@ -11,8 +11,6 @@ from dataclasses import dataclass
 
 from flwr_robustcomp.observers.records.record import RoundRecord
 
-__all__ = ["Evaluation", "evaluations_in", "is_site_field", "site_fields"]
-
 _NODES, _EXAMPLES, _METRIC = "sites", "site_examples", "site."
 
 

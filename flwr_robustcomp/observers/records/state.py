@@ -21,8 +21,6 @@ from flwr_robustcomp.observers.records.record import RoundRecord, SkippedLine, f
 from flwr_robustcomp.observers.records.schema import CellLine, EventLine
 from flwr_robustcomp.strategies.observer import EVENTS_FILE
 
-__all__ = ["Milestone", "RunState", "Status", "milestones", "read_runs", "rollback_milestone", "run_states"]
-
 
 class Milestone(NamedTuple):
     """A round to mark in a chart with a short ``label``, and the ``sentence`` that explains it."""

@@ -14,8 +14,6 @@ from flwr_robustcomp.observers.records.curves import Observe
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.sites import is_site_field
 
-__all__ = ["scalars", "summary_writer", "tensorboard"]
-
 _SKIPPED = ("round", "kept", "kept_nodes", "arrived", "excess", "node_weights")
 """The fields of a round record that are not logged as scalars."""
 

@@ -3,7 +3,3 @@
 `watched` tails a folder of records, and `answers` keeps statistics per node and summarises them for an operator.
 `server` and `terminal` display the result. Builds on `records` and `charts`; it starts no run.
 """
-
-from __future__ import annotations
-
-__all__ = []

@@ -16,8 +16,6 @@ from flwr_robustcomp.observers.records.round_record import findings_in, is_savin
 from flwr_robustcomp.observers.watch.watched import WatchedRun
 from flwr_robustcomp.strategies.report import STRANGERS
 
-__all__ = ["WINDOW", "Account", "Answer", "View", "accounts_of", "view_of"]
-
 WINDOW = 50
 """Statistics on a node's excluded updates cover this many recent rounds, so that a repaired node leaves the table."""
 

@@ -29,8 +29,6 @@ from flwr_robustcomp.observers.records.round_record import dense_bytes, finding_
 from flwr_robustcomp.observers.watch.answers import View, view_of
 from flwr_robustcomp.observers.watch.watched import Watched
 
-__all__ = ["WatchServer", "panels_of", "state"]
-
 _GROUPS = ("honest", "byzantine", "kept", "trimmed")
 """The groups of update norms in a record: honest and Byzantine in a simulation, kept and trimmed in a deployment."""
 

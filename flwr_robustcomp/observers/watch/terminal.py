@@ -14,8 +14,6 @@ from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.round_record import finding_rows
 from flwr_robustcomp.observers.watch.answers import Account, View
 
-__all__ = ["screen"]
-
 _COLOURS = {"broken": "bold red", "unusual": "yellow"}
 _MARKS = {"trimmed": ("T", "red"), "rejected": ("R", "magenta"), "late": ("L", "cyan"), "staleness": ("S", "blue")}
 _MOST_ROWS = 12

@@ -21,7 +21,6 @@ from flwr_robustcomp.strategies.observer import EVENTS_FILE
 if TYPE_CHECKING:
     from flwr_robustcomp.simulations.scenario import Scenario
 
-__all__ = ["Watched", "WatchedRun"]
 
 _CHUNK = 2**20
 

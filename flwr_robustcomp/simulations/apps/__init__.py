@@ -3,7 +3,3 @@
 `folder` makes a temporary copy of the app, `nodes` meters its ClientApp, and `session` hooks into its server loop. `run`
 inspects its first round, and records a whole run.
 """
-
-from __future__ import annotations
-
-__all__ = []

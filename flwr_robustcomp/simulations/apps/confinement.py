@@ -31,8 +31,6 @@ import torch
 
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["Confinement", "OutsideWriteError", "has_landlock", "restrict_thread", "writable_folders"]
-
 _CREATE_RULESET = 444
 _ADD_RULE = 445
 _RESTRICT_SELF = 446

@@ -32,23 +32,6 @@ from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.simulations.scenario import RunConfig, load_toml
 from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, FlowerApp, app_entries
 
-__all__ = [
-    "Manifest",
-    "Workspace",
-    "archive",
-    "close_logs",
-    "copy_writable",
-    "digest",
-    "make_folder",
-    "read_manifest",
-    "remove_copy",
-    "remove_workspaces",
-    "remove_workspaces_of",
-    "restore",
-    "try_link",
-    "workspace",
-]
-
 _BESIDE = "beside"
 """Name of the file in a temporary folder that names the app's parent folder, if the copy lies there."""
 

@@ -19,10 +19,8 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.sites import Evaluation
 from flwr_robustcomp.randomness import seed_globals
-from flwr_robustcomp.strategies.streaming.grid import kind_of
+from flwr_robustcomp.strategies.streaming.downloads import kind_of
 from flwr_robustcomp.wire.downlink.records import array_bytes, objects_of
-
-__all__ = ["Call", "MeteredApp", "MissingNodeConfig", "by_kind", "choose_metric", "mean_metrics", "node_evaluation", "usage"]
 
 
 @dataclass

@@ -34,8 +34,6 @@ from flwr_robustcomp.strategies.flower.builtin import is_optimiser, is_plain
 from flwr_robustcomp.strategies.flower.private import is_private
 from flwr_robustcomp.wire.flower import LOG, OldApiStrategy, private_copy
 
-__all__ = ["NODES", "Survey", "resolve", "roster_of", "run_app", "survey"]
-
 NODES = 10
 """The default number of simulated nodes for an app."""
 

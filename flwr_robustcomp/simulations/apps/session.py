@@ -56,12 +56,10 @@ from flwr_robustcomp.simulations.scenario.setup import (
 from flwr_robustcomp.strategies import TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import layers_of, start_arguments
 from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS, model_of, request_to
-from flwr_robustcomp.strategies.streaming.grid import kind_of
+from flwr_robustcomp.strategies.streaming.downloads import kind_of
 from flwr_robustcomp.wire.flower import OldApiStrategy
 from flwr_robustcomp.wire.flower.server_loops import intercepting_loops
 from flwr_robustcomp.wire.old_api_records import SECAGG_REFUSED
-
-__all__ = ["AppError", "Session", "Stop"]
 
 _OWN_LOOP = "the app's server loop cannot be entered: it must call start() of its strategy once, or use server_fn"
 _MINIMA = (

@@ -12,8 +12,6 @@ from flwr.serverapp.strategy import FedTrimmedAvg
 from flwr_robustcomp.strategies.old_api.replies import model_of, parameters_in
 from flwr_robustcomp.wire.flower import private_copy, with_content
 
-__all__ = ["OldRound", "TrimmedFirst", "evaluation_of", "with_trimmed_mean"]
-
 
 @dataclass(frozen=True)
 class TrimmedFirst:

@@ -24,11 +24,9 @@ from flwr_robustcomp.simulations.attacks.variables import Traced, Variables
 from flwr_robustcomp.simulations.engines.grid import node_id_of
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.simulations.scenario.setup import loss_of
-from flwr_robustcomp.strategies.streaming.grid import kind_of
+from flwr_robustcomp.strategies.streaming.downloads import kind_of
 from flwr_robustcomp.wire.flower import private_copy, with_content
 from flwr_robustcomp.wire.old_api_records import FIT_MODEL, FIT_REPLY
-
-__all__ = ["AppData", "AppRoot", "model_key"]
 
 
 class AppData(Traced):

@@ -12,8 +12,6 @@ from flwr_robustcomp.clients import Attack, Kind
 from flwr_robustcomp.clients.node import partition_of
 from flwr_robustcomp.errors import require
 
-__all__ = ["MARK", "Accomplice", "SizeClaim", "mark"]
-
 MARK = "robustcomp.accomplice"
 """Name of the ConfigRecord that marks a reply as Byzantine; `ColludingGrid` removes it."""
 

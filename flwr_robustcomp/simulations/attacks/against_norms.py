@@ -29,19 +29,6 @@ from flwr_robustcomp.simulations.attacks.base import (
     row_lengths,
 )
 
-__all__ = [
-    "ClipAware",
-    "HiddenTails",
-    "MostAgreedSignFlip",
-    "Spike",
-    "UnderThreshold",
-    "WeightAware",
-    "clipping_radius",
-    "edges",
-    "largest_kept_norm",
-    "longest",
-]
-
 _STEPS = 60
 _TINY = 1e-12
 _ROUNDING = 2e-7

@@ -27,23 +27,6 @@ from flwr_robustcomp.simulations.attacks.base import (
     orthonormal,
 )
 
-__all__ = [
-    "CancellingPairs",
-    "Cliques",
-    "ClusterMimic",
-    "Decoys",
-    "Rod",
-    "RodWithResiduals",
-    "Spread",
-    "Swamp",
-    "UnderEigenvalue",
-    "check_filter",
-    "largest_cluster",
-    "largest_quiet",
-    "shared_bias",
-    "thin_coordinates",
-]
-
 
 @dataclass(frozen=True)
 class UnderEigenvalue(Collusion):

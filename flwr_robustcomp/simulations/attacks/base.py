@@ -23,31 +23,6 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix, Vectors, chain
 from flwr_robustcomp.ops.norms import in_units, vector_norm
 
-__all__ = [
-    "CHAIN",
-    "AttackerData",
-    "Collusion",
-    "Model",
-    "Oracle",
-    "Seen",
-    "Tried",
-    "Unseen",
-    "against",
-    "believed_trim",
-    "carried",
-    "crafted",
-    "decoded_at",
-    "gram_of",
-    "honest_edge",
-    "honest_length",
-    "largest_scale",
-    "largest_unseen",
-    "oracle_of",
-    "orthonormal",
-    "row_lengths",
-    "unit",
-]
-
 Model = dict[str, Tensor]
 """A model's arrays by name, as in a state dict."""
 

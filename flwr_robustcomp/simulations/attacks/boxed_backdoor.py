@@ -13,8 +13,6 @@ from flwr_robustcomp.clients.attacks.labels import DEFAULT_PATTERN
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen, oracle_of, row_lengths
 
-__all__ = ["BoxedBackdoor"]
-
 _STEPS, _RATE = 6, 0.2
 """The steps of training in a round, and how far each moves a weight, as a share of its honest range."""
 

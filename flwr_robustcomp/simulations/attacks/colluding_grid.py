@@ -47,8 +47,6 @@ from flwr_robustcomp.wire.ef21 import ESTIMATE, Estimate
 from flwr_robustcomp.wire.flower import LOG, private_copy, wanted_ids, with_content
 from flwr_robustcomp.wire.flower.grids import PassingGrid
 
-__all__ = ["Adversary", "ColludingGrid", "Form", "KnownRound", "Rehearsal", "Sent", "read_sent", "updates_of"]
-
 
 @dataclass(frozen=True)
 class Form:

@@ -14,8 +14,6 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Filter
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen, Unseen, against, decoded_at, largest_unseen
 
-__all__ = ["Bounce", "Drift", "ResidualPumping", "SlowDrift", "WarmUp", "biased", "leading_direction"]
-
 _DOUBLINGS = 40
 _BISECTIONS = 12
 

@@ -14,19 +14,6 @@ from torch import Tensor
 from flwr_robustcomp.errors import require, require_one_of
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen
 
-__all__ = [
-    "Direction",
-    "FangKrum",
-    "FangTrimmedMean",
-    "InnerProduct",
-    "LittleIsEnough",
-    "Memory",
-    "Mimic",
-    "MinMax",
-    "MinSum",
-    "largest_z",
-]
-
 
 @dataclass(frozen=True)
 class LittleIsEnough(Collusion):

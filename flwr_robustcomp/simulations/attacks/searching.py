@@ -27,8 +27,6 @@ from flwr_robustcomp.simulations.attacks.base import (
 )
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["TRIALS", "HiddenAscent", "KnownResponses", "PersistentSearch", "Search"]
-
 
 @dataclass(frozen=True)
 class HiddenAscent(Collusion):

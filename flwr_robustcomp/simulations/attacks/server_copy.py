@@ -51,8 +51,6 @@ from flwr_robustcomp.strategies.streaming.grid import Overdue
 from flwr_robustcomp.wire.flower import ClientManager, ClientProxy
 from flwr_robustcomp.wire.flower.grids import PassingGrid
 
-__all__ = ["Aggregator", "ServerCopy", "unnoticed"]
-
 
 @contextlib.contextmanager
 def unnoticed(variables: Variables, seed: int, round_: int) -> Iterator[None]:

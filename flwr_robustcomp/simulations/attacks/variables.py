@@ -22,8 +22,6 @@ from flwr_robustcomp.randomness import rewinder
 from flwr_robustcomp.strategies.flower.builtin import is_local, is_of_the_app
 from flwr_robustcomp.wire.flower import OldApiStrategy
 
-__all__ = ["Traced", "Variables"]
-
 
 class Traced:
     """Base class of this package's objects through which `Variables` finds the app's code."""

@@ -3,7 +3,3 @@
 `compare` runs suites, and tabulates the results. `compressor_table` benchmarks every compressor.
 Builds on `runs`, `records`, `scenario` and `problems`.
 """
-
-from __future__ import annotations
-
-__all__ = []

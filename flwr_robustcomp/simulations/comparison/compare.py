@@ -23,20 +23,6 @@ from flwr_robustcomp.simulations.runs.sweep import Finished, Reuse, SweepError, 
 from flwr_robustcomp.simulations.scenario.files import located
 from flwr_robustcomp.simulations.scenario.suite import Group, Suite, SuiteCell
 
-__all__ = [
-    "Finding",
-    "Row",
-    "compare",
-    "curves_of",
-    "format_metric",
-    "format_seconds",
-    "headline",
-    "load_suite",
-    "or_infinite",
-    "summarize",
-    "worst_cases",
-]
-
 
 @dataclass(frozen=True)
 class Row:

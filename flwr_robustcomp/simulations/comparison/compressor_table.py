@@ -18,8 +18,6 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems import Digits
 from flwr_robustcomp.theory.catalogue import CATALOGUE, Entry, label
 
-__all__ = ["COLUMNS", "Measured", "as_markdown", "cells", "measure"]
-
 _PIXELS, _CLASSES = 64, 10
 _SECONDS, _REPETITIONS = 0.15, 9
 """A timed call is repeated until either limit is reached: the total seconds, or the number of repetitions."""

@@ -4,7 +4,3 @@
 actors, `ray_session` starts and stops Ray, and `ray_workers` checks a cluster's machines.
 Both Grids give the same results as `flwr run`. Builds on `scenario`, `attacks` and `problems`.
 """
-
-from __future__ import annotations
-
-__all__ = []

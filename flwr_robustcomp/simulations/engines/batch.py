@@ -46,8 +46,6 @@ from flwr_robustcomp.wire import client_momentum
 from flwr_robustcomp.wire.downlink.records import HELD, has_downlink
 from flwr_robustcomp.wire.flower.containers import content_of, record_of
 
-__all__ = ["Batch", "BatchClientApp", "train_batch"]
-
 _CHUNK_ENTRIES = 1 << 20
 """The number of gradient entries processed at a time: 4 MB in float32, which fits the CPU cache.
 

@@ -12,8 +12,6 @@ from flwr_robustcomp.wire.downlink.records import array_bytes
 from flwr_robustcomp.wire.flower.callers import loops_timeout
 from flwr_robustcomp.wire.flower.grids import PassingGrid
 
-__all__ = ["ClockedGrid"]
-
 
 class ClockedGrid(PassingGrid):
     """Wrap a Grid to delay replies on a virtual clock, so that timing does not depend on the machine or the engine.

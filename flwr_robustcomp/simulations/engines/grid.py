@@ -30,8 +30,6 @@ from flwr_robustcomp.wire.flower import (
     with_sender,
 )
 
-__all__ = ["InProcessGrid", "LocalGrid", "NodeShard", "load_client_app", "node_id_of", "run_server_app"]
-
 _FIRST_NODE_ID = 1000
 
 

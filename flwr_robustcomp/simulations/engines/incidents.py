@@ -16,8 +16,6 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.errors import ConfigurationError, NodeError, QuorumError, printable
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["collecting_warnings", "is_refusal", "traceback_of"]
-
 _MOST_WARNINGS = 10
 
 _REFUSALS = ("NaN or inf", "its budget is spent")

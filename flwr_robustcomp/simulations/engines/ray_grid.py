@@ -27,8 +27,6 @@ from flwr_robustcomp.wire.flower import LOG as FLOWER_LOG
 from flwr_robustcomp.wire.flower import Metadata, addressed, envelope
 from flwr_robustcomp.wire.flower.callers import loops_timeout
 
-__all__ = ["Parcel", "RayGrid", "seal", "unseal"]
-
 _APART_BYTES = 65536
 """Arrays of at least this many bytes are sent outside the pickle. Only messages with such Arrays use Ray's object store."""
 

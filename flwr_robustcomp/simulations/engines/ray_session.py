@@ -15,8 +15,6 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.randomness import secret_token
 from flwr_robustcomp.wire.flower.local_ray import start_local_ray, with_ray_token
 
-__all__ = ["gpu_options", "gpu_share", "is_cluster", "ray_session"]
-
 _CONNECT_SECONDS = 3.0
 _HIDE_GPUS = "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"
 """Whether Ray hides the GPUs from a worker that reserves none. Ray 2.55 warns at its start unless this variable is set."""

@@ -19,17 +19,6 @@ from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_all
 
-__all__ = [
-    "LOG",
-    "capacity",
-    "cause_of",
-    "check_workers",
-    "driver_folder",
-    "may_use_gpu",
-    "on_every_machine",
-    "within",
-]
-
 LOG = logging.getLogger(__name__)
 """Not Flower's logger, which simulations silence."""
 

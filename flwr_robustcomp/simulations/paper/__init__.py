@@ -3,7 +3,3 @@
 `figures` has figures 1 to 3 (regression), and chooses the step sizes that the paper omits. `figure4` has the network on
 MNIST. Builds on `comparison`, `runs`, `records` and `scenario`.
 """
-
-from __future__ import annotations
-
-__all__ = []

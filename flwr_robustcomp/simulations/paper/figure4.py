@@ -29,8 +29,6 @@ from flwr_robustcomp.simulations.records.provenance import versions
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
 
-__all__ = ["PANELS", "NetworkCurve", "NetworkPanel", "reproduce_figure4"]
-
 HIDDEN, EVALUATED = 1000, 5000
 """The hidden layer's width, as in the paper's section 7, and the number of training images for measuring the loss."""
 

@@ -18,20 +18,6 @@ from flwr_robustcomp.simulations.records.provenance import versions
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
 
-__all__ = [
-    "FIGURES",
-    "Curve",
-    "Figure",
-    "Line",
-    "Panel",
-    "best_step",
-    "draw",
-    "inverse_smoothness",
-    "largest_descending_step",
-    "recommended_strategy",
-    "reproduce",
-]
-
 Runs = Sequence[Sequence[float]]
 """A metric's values, indexed by run and then by round."""
 

@@ -11,8 +11,6 @@ from torch.nn import functional
 
 from flwr_robustcomp.errors import require
 
-__all__ = ["Augmentation"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Augmentation:

@@ -13,19 +13,6 @@ from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 
-__all__ = [
-    "BatchedProblem",
-    "FullBatch",
-    "Problem",
-    "Relabel",
-    "RootedProblem",
-    "StampedProblem",
-    "draws_minibatches",
-    "root_sample",
-    "stamped",
-    "true_labels",
-]
-
 Relabel = Callable[[Tensor, int], Tensor]
 """A function from (labels, number of classes) to the labels to train on: the true ones, or those poisoned by an attack.
 

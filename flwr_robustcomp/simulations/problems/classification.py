@@ -43,8 +43,6 @@ from flwr_robustcomp.simulations.problems.sites import Sites, load_sites
 from flwr_robustcomp.simulations.problems.sources import SOURCES, load_images
 from flwr_robustcomp.simulations.problems.training import LocalSGD, SecondOrderStep, gradient, local_weights
 
-__all__ = ["Classification", "Training"]
-
 Training = Literal["gradient", "minibatch", "local", "newton", "cubic"]
 """How a node trains: a full-batch or minibatch gradient, or new weights after local epochs, a Newton step or a cubic step."""
 

@@ -14,8 +14,6 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.base import FullBatch, Relabel, root_sample, stamped
 from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_size
 
-__all__ = ["Digits"]
-
 _CLASSES = 10
 
 

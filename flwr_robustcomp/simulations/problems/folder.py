@@ -19,8 +19,6 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.simulations.problems.images import Images, images_from_arrays
 from flwr_robustcomp.simulations.problems.limits import check_files
 
-__all__ = ["EXPECTED", "image_files", "read_folder"]
-
 EXPECTED = (
     "MNIST's four IDX files (train-images-idx3-ubyte, ...), one .npz with x_train, y_train, x_test, y_test, "
     "or cifar-10-binary.tar.gz"

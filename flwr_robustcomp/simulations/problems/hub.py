@@ -19,8 +19,6 @@ from flwr_robustcomp.simulations.problems.images import images_from_arrays
 from flwr_robustcomp.simulations.problems.limits import MAX_VALUES, check_files, check_size
 from flwr_robustcomp.simulations.problems.sites import Sites, held_out_rows
 
-__all__ = ["decoded_images", "is_hub_name", "load_hub"]
-
 _GREY_MODES = ("1", "L", "LA")
 _TO_16_BITS = 257
 

@@ -15,8 +15,6 @@ from torch import Tensor
 from flwr_robustcomp._internal.tables import plain_text
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 
-__all__ = ["Images", "Split", "images_from_arrays"]
-
 
 @dataclass(frozen=True)
 class Split:

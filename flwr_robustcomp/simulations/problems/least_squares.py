@@ -12,8 +12,6 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.base import FullBatch, Relabel
 from flwr_robustcomp.simulations.problems.limits import check_matrix, rows_per_node
 
-__all__ = ["LeastSquares"]
-
 
 class LeastSquares(FullBatch):
     """The paper's linear regression in float64: node i minimises (1/2n) ||A_i w - b_i||^2 over n Gaussian rows.

@@ -16,18 +16,6 @@ from flwr_robustcomp._internal.files import open_regular
 from flwr_robustcomp._internal.user_files import SIGNATURES, ZIP, check_unpacked, decompressed
 from flwr_robustcomp.errors import ConfigurationError, require
 
-__all__ = [
-    "MAX_FEATURES",
-    "MAX_PARAMETERS",
-    "MAX_VALUES",
-    "arrow_sizes",
-    "check_files",
-    "check_matrix",
-    "check_size",
-    "parquet_sizes",
-    "rows_per_node",
-]
-
 MAX_PARAMETERS = 10**9
 """The limit on a model's parameters, and on a Hessian's entries."""
 

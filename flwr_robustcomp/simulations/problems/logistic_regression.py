@@ -18,8 +18,6 @@ from flwr_robustcomp.simulations.problems.base import Relabel, root_sample
 from flwr_robustcomp.simulations.problems.limits import MAX_FEATURES, MAX_VALUES, check_size
 from flwr_robustcomp.simulations.problems.second_order import Order, SecondOrder
 
-__all__ = ["PACKAGED", "LogisticRegression", "libsvm_file", "load_table"]
-
 PACKAGED = ("breast-cancer", "digits")
 """The data sets bundled with scikit-learn: benign against malignant, 569 x 30; digits 0 to 4 against 5 to 9, 1797 x 64."""
 

@@ -23,22 +23,6 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import seeded_torch
 from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_files, check_size
 
-__all__ = [
-    "MODELS",
-    "ModelSpec",
-    "ResidualBlock",
-    "by_place",
-    "can_stack",
-    "device_of",
-    "load",
-    "load_saved",
-    "make_model",
-    "resnet",
-    "stacked_gradients",
-    "stacks_of",
-    "state_of",
-]
-
 
 class ResidualBlock(nn.Module):
     """Two 3 x 3 convolutions with batch normalisation, added to their input.

@@ -14,8 +14,6 @@ import numpy.typing as npt
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.randomness import generator
 
-__all__ = ["PARTITIONS", "PartitionSpec", "partition"]
-
 _Integers = npt.NDArray[np.int64]
 
 

@@ -21,8 +21,6 @@ from flwr_robustcomp.simulations.problems.base import Relabel
 from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_matrix, check_size, rows_per_node
 from flwr_robustcomp.strategies.research.byz_ef21 import HESSIAN
 
-__all__ = ["IllConditioned", "Order", "PhaseRetrieval", "SecondOrder"]
-
 Order = Literal["gradient", "newton", "cubic", "hessian"]
 """The content of a node's reply: the full-batch gradient, weights after a Newton or cubic step, or gradient and Hessian."""
 

@@ -22,8 +22,6 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.images import Images, Split
 from flwr_robustcomp.simulations.problems.limits import check_files
 
-__all__ = ["Sites", "held_out_rows", "load_sites", "site_files"]
-
 _SUFFIXES = (".csv", ".tsv", ".data")
 _TEST_SHARE = 0.2
 _MAX_CATEGORIES = 100

@@ -19,8 +19,6 @@ from flwr_robustcomp.simulations.problems.images import Images, Split
 from flwr_robustcomp.simulations.problems.logistic_regression import libsvm_file
 from flwr_robustcomp.simulations.problems.sites import site_files
 
-__all__ = ["SOURCES", "data_files", "load_images"]
-
 _TEST_SHARE = 0.2
 
 

@@ -23,8 +23,6 @@ from flwr_robustcomp.clients.research.second_order import check_newton, check_sm
 from flwr_robustcomp.errors import require, require_one_of
 from flwr_robustcomp.simulations.problems.models import by_place, load, state_of
 
-__all__ = ["LocalSGD", "SecondOrderStep", "gradient", "local_weights"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class LocalSGD:

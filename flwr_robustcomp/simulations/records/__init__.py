@@ -2,7 +2,3 @@
 
 The round records are in `flwr_robustcomp.observers.records`.
 """
-
-from __future__ import annotations
-
-__all__ = []

@@ -15,8 +15,6 @@ from flwr_robustcomp.simulations.scenario.baselines import was_screened
 from flwr_robustcomp.simulations.scenario.suite import SuiteCell
 from flwr_robustcomp.simulations.scenario.unused import begins_too_late
 
-__all__ = ["MARK", "absence_of_attack", "caveats_of", "footnotes", "was_never_attacked"]
-
 
 def absence_of_attack(mods: Iterable[object], senders: Collection[int], round_: int, seed: int) -> RoundRecord:
     """Return the field for a round in which the ``mods`` have an attack, but none of the partitions that replied ran it."""

@@ -10,8 +10,6 @@ from flwr_robustcomp.component import Component
 from flwr_robustcomp.observers.records.state import RunState
 from flwr_robustcomp.simulations.scenario import Scenario
 
-__all__ = ["AS_DEPLOYED", "as_scenarios", "known_settings"]
-
 AS_DEPLOYED = Component(name="as-deployed")
 """The placeholder for a deployment's strategy and compressor, which its record does not name."""
 

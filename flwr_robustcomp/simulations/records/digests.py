@@ -13,21 +13,6 @@ from typing import NamedTuple
 
 from flwr_robustcomp.observers.records.schema import CellLine
 
-__all__ = [
-    "OUTDATED",
-    "PACKAGE",
-    "UNCHECKED",
-    "UNKNOWN",
-    "Stamp",
-    "differing",
-    "inputs_of",
-    "newest_digests",
-    "of_bytes",
-    "of_file",
-    "of_files",
-    "stamp_of",
-]
-
 OUTDATED = "it used an earlier version of "
 """Begins the warning of a run whose files had already changed when it ended."""
 

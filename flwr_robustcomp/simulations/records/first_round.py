@@ -19,8 +19,6 @@ from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.randomness import random_signs
 
-__all__ = ["Fingerprint", "FirstRound", "Probe", "difference"]
-
 Fingerprint = list[list[float]]
 """The sketches of a run's initial model and of its model after round 1, each followed by the scale of its rounding."""
 

@@ -32,19 +32,6 @@ from flwr_robustcomp.simulations.records.provenance import RUNS_FILE, version_of
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import app_entries
 
-__all__ = [
-    "Inputs",
-    "Module",
-    "RunFiles",
-    "checked_files",
-    "forget_problems",
-    "imported_packages",
-    "is_local",
-    "loaded_digest",
-    "modules_of",
-    "package_digests",
-]
-
 _PYC_HEADER = 16
 _SYSTEM = ("/dev/", "/proc/", "/sys/", f"{Path(__file__).parents[2]}{os.sep}", f"{Path(contextlib.__file__).parent}{os.sep}")
 

@@ -20,8 +20,6 @@ from flwr_robustcomp.simulations.records.redaction import redacted_arguments
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.wire.flower.versions import flower_version
 
-__all__ = ["COSTS_FILE", "RUNS_FILE", "VERSIONS_OF", "Meter", "note_start", "version_of", "versions"]
-
 RUNS_FILE = "runs.jsonl"
 """The log of a results folder, with one line per command that wrote to it, so that resuming loses no provenance."""
 

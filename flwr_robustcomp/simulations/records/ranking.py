@@ -6,8 +6,6 @@ import math
 from collections.abc import Mapping
 from typing import TypeVar
 
-__all__ = ["worst_of"]
-
 _Defence = TypeVar("_Defence")
 _Attack = TypeVar("_Attack")
 

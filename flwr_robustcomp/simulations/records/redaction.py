@@ -12,8 +12,6 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.scenario.flower_app import HIDDEN, VALUES_AGAIN
 
-__all__ = ["check_arguments", "redacted_arguments", "redacted_message", "redacted_round", "redacted_warning"]
-
 _CONFIG_OPTIONS = ("--run-config", "--node-config", "-c")
 
 _BEFORE_VALUES = r"--(?:run|node)-config=|-c|(?:--set=)?\s*(?:base|(?:base\.)?app(?:\.(?:run|node)_config[^=]*)?)\s*="

@@ -25,7 +25,7 @@ from flwr_robustcomp.compressors.packing import Packing, build_compressor
 from flwr_robustcomp.defence.default import default_chain
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.migrations.defaults import former_readings, scenario_settings
-from flwr_robustcomp.observers.records.curves import CELLS_FILE, read_cells
+from flwr_robustcomp.observers.records.curves import read_cells
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.schema import FORMAT
 from flwr_robustcomp.simulations.attacks import ATTACKS
@@ -38,19 +38,6 @@ from flwr_robustcomp.strategies.guarantee import delta_of_spans
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
 from flwr_robustcomp.strategies.robust_compressed import default_filters
 from flwr_robustcomp.wire.downlink import DOWNLINKS
-
-__all__ = [
-    "CELLS_FILE",
-    "as_begun",
-    "as_checkpointed",
-    "cell_lines",
-    "check_folder",
-    "described",
-    "in_words",
-    "lost_by_checkpoint",
-    "read_cells",
-    "resolved",
-]
 
 _LOG = logging.getLogger(__name__)  # not Flower's, which the command line silences
 

@@ -28,8 +28,6 @@ from flwr_robustcomp.simulations.records.inputs import Inputs, checked_files
 from flwr_robustcomp.simulations.records.redaction import redacted_message
 from flwr_robustcomp.simulations.scenario import Scenario
 
-__all__ = ["EARLIER_FOLDER", "PREVIOUS_FOLDER", "Evidence", "RunIndex"]
-
 PREVIOUS_FOLDER = "previous-runs"
 """Holds ``KEY.jsonl`` for each finished run whose repeat has not finished: its line of the index, and then its rounds."""
 

@@ -21,17 +21,6 @@ from flwr_robustcomp.simulations.report.tables import MISSING, Block, Table, thi
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, shown
 from flwr_robustcomp.simulations.scenario.unused import is_idle
 
-__all__ = [
-    "Sweep",
-    "against_bytes",
-    "against_rounds",
-    "against_time",
-    "lone_compressors",
-    "loss_by_round",
-    "metric_axis",
-    "sweeps",
-]
-
 _CHECKPOINTS = (0.25, 0.5, 0.75, 1.0)
 """A report's tables list the metric after these fractions of a run's rounds."""
 

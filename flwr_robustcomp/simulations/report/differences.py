@@ -14,8 +14,6 @@ from flwr_robustcomp.simulations.report.section import Section, Study
 from flwr_robustcomp.simulations.report.tables import Block, Table
 from flwr_robustcomp.simulations.report.verdicts import judge
 
-__all__ = ["Change", "Difference", "Pair", "pairs"]
-
 Change = Literal["better", "worse", "alike"]
 """The change in a result from the first folder to the second; "alike" means no clear change."""
 

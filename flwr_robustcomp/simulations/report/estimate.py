@@ -8,22 +8,6 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeVar
 
-__all__ = [
-    "ROUNDING",
-    "Estimate",
-    "Gap",
-    "Metric",
-    "aligned",
-    "best_of",
-    "decimals_of",
-    "difference",
-    "legend",
-    "quantity",
-    "rounded",
-    "shown",
-    "tabulated",
-]
-
 ROUNDING = 1e-5
 """Figures within this relative distance are the same, because another order of float32 sums moves them about so far."""
 

@@ -29,8 +29,6 @@ from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.tables import Block, Table
 from flwr_robustcomp.simulations.scenario.suite import SuiteCell, shown
 
-__all__ = ["Format", "check_format", "export_figures", "export_tables", "file_name", "remove_outdated", "run_table"]
-
 Format = Literal["svg", "pdf", "png"]
 """The file formats of exported charts."""
 

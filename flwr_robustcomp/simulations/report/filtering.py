@@ -23,8 +23,6 @@ from flwr_robustcomp.simulations.report.tables import MISSING, Block, Table, ban
 from flwr_robustcomp.theory import needed_delta
 from flwr_robustcomp.theory.coverage import delta_to_measure
 
-__all__ = ["contraction", "detection", "filtered", "found", "most_left_out", "nodes", "norms", "unlikeness", "weights"]
-
 _MOST_NODES = 20
 """The most nodes listed in a report's table of the nodes whose updates a deployment excluded."""
 

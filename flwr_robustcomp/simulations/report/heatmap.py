@@ -16,8 +16,6 @@ from flwr_robustcomp.simulations.report.tables import BEATEN, MISSING, Block, Ta
 from flwr_robustcomp.simulations.report.verdicts import Defence, Grade, Verdicts, partial_note
 from flwr_robustcomp.simulations.scenario.suite import Group
 
-__all__ = ["Heat", "HeatMap", "details", "heat_chart", "heat_map", "results_table"]
-
 _Place = tuple[Defence, Setting]
 
 _LABELS = ("defence", "compressor")

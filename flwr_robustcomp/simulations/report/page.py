@@ -39,18 +39,6 @@ from flwr_robustcomp.simulations.report.words import Card, cards, incomparable, 
 if TYPE_CHECKING:
     from jinja2 import Environment
 
-__all__ = [
-    "TOPICS",
-    "Chapter",
-    "Topic",
-    "chapters",
-    "expense",
-    "findings_table",
-    "left_out",
-    "render_page",
-    "render_pairs",
-    "worst_attacks",
-]
 
 _MOST_ROWS = 100
 

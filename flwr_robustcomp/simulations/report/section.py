@@ -22,8 +22,6 @@ from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, SuiteCell
 from flwr_robustcomp.strategies.progress.curves import ends_collapsed
 
-__all__ = ["Run", "Section", "Setting", "Study", "distinct"]
-
 Setting = tuple[int, str]
 """The number of Byzantine nodes and the attack's name: one column of the heat map."""
 

@@ -19,8 +19,6 @@ from flwr_robustcomp.simulations.report.verdicts import Defence
 from flwr_robustcomp.simulations.report.words import name_of
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
 
-__all__ = ["COLUMNS", "WorstSite", "worst_site", "worst_sites"]
-
 COLUMNS = ("site", "examples", "unchanged app", "result", "change", "finding")
 """The headings of `WorstSite.cells`."""
 

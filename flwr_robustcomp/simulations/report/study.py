@@ -27,12 +27,10 @@ from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED, as_scen
 from flwr_robustcomp.simulations.records.digests import PACKAGE, differing, inputs_of, newest_digests
 from flwr_robustcomp.simulations.records.provenance import COSTS_FILE, RUNS_FILE
 from flwr_robustcomp.simulations.records.redaction import redacted_message, redacted_round, redacted_warning
-from flwr_robustcomp.simulations.report.section import Run, Section, Setting, Study
+from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, SuiteCell
-
-__all__ = ["ClearValues", "Run", "Section", "Setting", "Study", "read_document", "read_study", "redacted_run"]
 
 
 class ClearValues:

@@ -16,8 +16,6 @@ from flwr_robustcomp.observers.charts.series import Points, Series
 from flwr_robustcomp.observers.charts.specs import Panel
 from flwr_robustcomp.simulations.records.caveats import MARK
 
-__all__ = ["BEATEN", "MISSING", "Block", "Table", "band", "thinned"]
-
 MISSING = "\N{EN DASH}"
 """The placeholder for a table cell without a value."""
 

@@ -18,12 +18,10 @@ from flwr_robustcomp.simulations.report.section import Study
 from flwr_robustcomp.simulations.report.sites import COLUMNS, WorstSite
 from flwr_robustcomp.simulations.report.study import read_document
 from flwr_robustcomp.simulations.report.tables import Table
-from flwr_robustcomp.simulations.report.trial_results import LATENCY, SUITE, Recipe, Results, Saving, results_of, total
+from flwr_robustcomp.simulations.report.trial_results import LATENCY, Recipe, Results, Saving, results_of, total
 from flwr_robustcomp.simulations.report.verdicts import Grade, seeds_in_words
 from flwr_robustcomp.simulations.report.words import Card, join
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
-
-__all__ = ["NOTES_FILE", "SUITE", "Notes", "Verdict", "duration", "verdict_of"]
 
 NOTES_FILE = "app.json"
 _SLOW_LINK, _FAST_LINK = 10, 100  # Mbit/s

@@ -27,20 +27,6 @@ from flwr_robustcomp.simulations.report.verdicts import Grade
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 
-__all__ = [
-    "LATENCY",
-    "PROBES",
-    "REPEATS",
-    "SUITE",
-    "Recipe",
-    "Results",
-    "Saving",
-    "cpu_seconds",
-    "results_of",
-    "saving",
-    "total",
-]
-
 LATENCY = 0.05
 """The assumed one-way latency of a link, in seconds."""
 

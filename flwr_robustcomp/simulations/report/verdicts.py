@@ -16,20 +16,6 @@ from flwr_robustcomp.simulations.report.estimate import Estimate, aligned, best_
 from flwr_robustcomp.simulations.report.section import Section, Setting, distinct
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, SuiteCell
 
-__all__ = [
-    "ACCURACY_MARGIN",
-    "APP_MARGIN",
-    "BACKDOOR_LIMIT",
-    "ERROR_SHARE",
-    "Defence",
-    "Grade",
-    "Verdicts",
-    "judge",
-    "partial_note",
-    "seeds_behind",
-    "seeds_in_words",
-]
-
 Grade = Literal["holds", "weak", "beaten", "none"]
 """The grade of a defence under an attack.
 

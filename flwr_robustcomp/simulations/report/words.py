@@ -17,8 +17,6 @@ from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.verdicts import Defence, Verdicts, partial_note, seeds_behind
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
 
-__all__ = ["Card", "beaten_in_words", "cards", "cost_in_words", "incomparable", "join", "name_of", "summary"]
-
 
 def summary(section: Section, verdicts: Verdicts) -> list[str]:
     """Return the summary of a comparison, in lines of one or two sentences.

@@ -2,7 +2,3 @@
 
 Builds on `app`, `engines`, `records` and `scenario`.
 """
-
-from __future__ import annotations
-
-__all__ = []

@@ -8,8 +8,6 @@ from contextlib import contextmanager
 
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["quiet_flower"]
-
 
 @contextmanager
 def quiet_flower(level: int = logging.ERROR) -> Iterator[None]:

@@ -33,8 +33,6 @@ from flwr_robustcomp.simulations.runs.run import Attempt, attempt, run_with_evid
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import forget_problems
 
-__all__ = ["Keep", "run_on_ray"]
-
 Keep = Callable[[str, list[RoundRecord]], None]
 """A callback for a run's key and its next round records. If the run is repeated, they begin again with round 0."""
 

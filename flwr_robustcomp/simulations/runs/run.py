@@ -30,8 +30,6 @@ from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
 from flwr_robustcomp.wire.flower import server_context
 
-__all__ = ["Attempt", "Engine", "attempt", "run_scenario", "run_with_evidence"]
-
 Engine = Literal["inprocess", "ray"]
 
 _OBJECTS_PER_NODE = 60

@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from flwr_robustcomp.simulations.runs.ray_sweep import Keep
     from flwr_robustcomp.simulations.runs.run import Attempt
 
-__all__ = ["Finished", "Reuse", "SweepError", "Workers", "check_runs", "run_cells"]
-
 
 class Workers(NamedTuple):
     """Where a sweep runs: up to ``jobs`` runs at a time, on Ray unless that is one and there is no ``ray_address``."""

@@ -16,8 +16,6 @@ from flwr_robustcomp.strategies.flower.builtin import SHARE
 from flwr_robustcomp.strategies.names import spelled_out
 from flwr_robustcomp.strategies.registry import STRATEGIES
 
-__all__ = ["as_in_an_app", "expects_attackers", "is_default", "own_parts", "runs_alone", "trim_word", "was_screened"]
-
 _DEFAULT = "robust-compressed"
 _WITH_FILTERS = (_DEFAULT, "byz-ef21", "fed-nl", "node-momentum")
 

@@ -12,8 +12,6 @@ from typing import Any
 from flwr_robustcomp._internal.user_files import MAX_NESTING, decode_text, user_path
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 
-__all__ = ["changed", "line_of", "located"]
-
 
 def changed(data: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of nested tables with overrides applied.

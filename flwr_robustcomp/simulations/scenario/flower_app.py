@@ -26,8 +26,6 @@ from pydantic import (
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["DESCRIBING", "HIDDEN", "PEER", "UNCHANGED", "VALUES_AGAIN", "FlowerApp", "app_entries"]
-
 UNCHANGED = "app"
 """The strategy name that runs an app unchanged: with its own strategy, and without the plugin."""
 

@@ -26,26 +26,13 @@ from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp._internal.user_files import decode_text, parse_toml, user_path
 from flwr_robustcomp.clients.mods.configured import TABLE, ClientSettings
 from flwr_robustcomp.component import Component, flatten, one_line, unaliased, unflatten
-from flwr_robustcomp.compressors.packing import Granularity
+from flwr_robustcomp.compressors.packing import Granularity, with_own_compressor
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.scenario.baselines import as_in_an_app, expects_attackers, is_default
 from flwr_robustcomp.simulations.scenario.files import changed, located
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.strategies.names import spelled_out
-from flwr_robustcomp.strategies.registry import with_own_compressor
-
-__all__ = [
-    "ATTACK_ALIASES",
-    "SHORTHAND",
-    "RunConfig",
-    "Scenario",
-    "check_keys",
-    "default_transport",
-    "load_toml",
-    "names_the_default",
-    "without_table",
-]
 
 ATTACK_ALIASES: dict[str, tuple[str, ...]] = {
     "backdoor": ("BadNets",),

@@ -47,6 +47,7 @@ from flwr_robustcomp.clients import (
 from flwr_robustcomp.clients.attacks.labels import Backdoor
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.component import Component, build, parameters_of, resolve
+from flwr_robustcomp.compressors.packing import reported_norm
 from flwr_robustcomp.compressors.packing.exact import can_fold_model
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, require
@@ -64,34 +65,7 @@ from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, Flo
 from flwr_robustcomp.simulations.scenario.scenario import SHORTHAND, RunConfig, Scenario
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import NEED_CLIENTS
-from flwr_robustcomp.strategies.registry import STRATEGIES, find_strategy, reported_norm
-
-__all__ = [
-    "SCENARIO_STRATEGIES",
-    "Setup",
-    "attacker_data",
-    "check_all",
-    "check_components",
-    "client_mods",
-    "expected_by",
-    "forget_problems",
-    "in_own_words",
-    "inner_mods",
-    "is_told",
-    "knowledge_of",
-    "loss_of",
-    "make_collusion",
-    "make_problem",
-    "make_strategy",
-    "metric_of",
-    "outside_theory",
-    "privacy_mods",
-    "scenario_root",
-    "server_settings",
-    "setup_of",
-    "too_small_a_trim",
-    "too_small_to_fold",
-]
+from flwr_robustcomp.strategies.registry import STRATEGIES, find_strategy
 
 
 def _settings_of(strategy: Component) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.clients.mods.configured import TABLE
 from flwr_robustcomp.component import Component, flatten, one_line, parameters_of
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
-from flwr_robustcomp.compressors.packing import Granularity
+from flwr_robustcomp.compressors.packing import OWN_COMPRESSOR, Granularity
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.simulations.scenario.baselines import own_parts, runs_alone, trim_word
 from flwr_robustcomp.simulations.scenario.files import changed, located
@@ -34,10 +34,8 @@ from flwr_robustcomp.simulations.scenario.scenario import (
 )
 from flwr_robustcomp.simulations.scenario.unused import check_reach, unused_settings
 from flwr_robustcomp.strategies.names import filter_parameters, spelled_out
-from flwr_robustcomp.strategies.registry import OWN_COMPRESSOR, STEPS, STRATEGIES, settable
+from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, settable
 from flwr_robustcomp.wire.downlink import DOWNLINKS
-
-__all__ = ["Group", "Suite", "SuiteCell", "SuiteStrategy", "checked_sweep", "shown", "takes", "with_value"]
 
 _LISTS = {"strategy": "strategies", "compressor": "compressors", "attack": "attacks", "seed": "seeds"}
 

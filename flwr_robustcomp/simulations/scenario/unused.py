@@ -9,8 +9,6 @@ from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.simulations.scenario.scenario import Scenario
 
-__all__ = ["Runs", "begins_too_late", "check_reach", "is_idle", "unused_settings"]
-
 _DEFAULTS = {"training": "gradient", "model": "mlp", "partition": "iid"}
 _SECOND_ORDER = {"damping": ("training", ["newton"]), "smoothness": ("training", ["cubic"])}
 _CONDITIONS = {

@@ -2,7 +2,3 @@
 
 `plan` chooses the recipes and orders their runs, `diff` writes the diff, and `report.trial` judges the results.
 """
-
-from __future__ import annotations
-
-__all__ = []

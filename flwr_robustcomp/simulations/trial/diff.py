@@ -19,8 +19,6 @@ from flwr_robustcomp.component import beside, flatten
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING
 
-__all__ = ["app_diff", "config_lines", "unified"]
-
 _CONTEXT = 2
 _CONFIG = "tool.flwr.app.config."
 

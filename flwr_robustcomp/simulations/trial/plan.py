@@ -33,8 +33,6 @@ from flwr_robustcomp.simulations.scenario.suite import Suite, SuiteStrategy
 from flwr_robustcomp.simulations.trial.diff import app_diff
 from flwr_robustcomp.wire.flower.supernode import COMMAND_MODULE
 
-__all__ = ["FEWER_BITS", "Stage", "Trial", "first_stage", "label_of", "plan"]
-
 _ATTACKS: list[dict[str, Any]] = [
     {"name": "scaling", "factor": -4.0},
     {"name": "gradient-ascent", "per": "array"},

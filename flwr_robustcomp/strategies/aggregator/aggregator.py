@@ -20,11 +20,12 @@ from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.construction import copied
 from flwr_robustcomp.defence.choice import StageChoice
-from flwr_robustcomp.defence.default import STAGES, Chain, StageChanges, default_defence
+from flwr_robustcomp.defence.default import Chain, StageChanges, default_defence
 from flwr_robustcomp.defence.filter_chain import check_filters, checked_seed
 from flwr_robustcomp.defence.measurements import log_new
 from flwr_robustcomp.defence.round import Conditions, Outcome, Round, SkippedRound
 from flwr_robustcomp.defence.stage import Correction, Stage, States, SteppedModel
+from flwr_robustcomp.defence.stages import STAGES
 from flwr_robustcomp.defence.stages.catch_up import CatchUp
 from flwr_robustcomp.defence.sums import as_dense, new_buffers
 from flwr_robustcomp.defence.update import Update
@@ -55,8 +56,6 @@ from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.root import checked_root
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.plain import from_plain, to_plain
-
-__all__ = ["Aggregator", "describe", "rebuild"]
 
 _CLASSES = ChainMap[str, Any](FILTERS, STAGES)
 

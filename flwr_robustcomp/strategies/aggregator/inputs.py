@@ -34,25 +34,6 @@ from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.errors import ConfigurationError, in_words, printable, require
 
-__all__ = [
-    "WATCHED_ROUNDS",
-    "Form",
-    "Inputs",
-    "Sample",
-    "UpdateReader",
-    "are_near",
-    "checked_nodes",
-    "checked_shapes",
-    "common_form",
-    "listed",
-    "look_like_models",
-    "one_for_each",
-    "plain",
-    "read_inputs",
-    "sample_of",
-    "within_both_bounds",
-]
-
 _Kind = Literal["flat vector", "list of arrays", "state dict"]
 _ARRAY = Tensor | np.ndarray | np.generic
 

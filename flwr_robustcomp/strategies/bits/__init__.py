@@ -1,5 +1,1 @@
 """The server's choice of the bits, in a run that is set below one bit."""
-
-from __future__ import annotations
-
-__all__ = ()

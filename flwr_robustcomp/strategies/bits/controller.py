@@ -38,9 +38,6 @@ from flwr_robustcomp.strategies.replies.validation import RoundRequest, Validate
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["BitController", "BitRate", "Observed", "Rise", "Signals", "Step", "reasons_for_two_bits"]
-
-
 _RISE = "The bits rise to 2%s, because %s (docs/reference/codec.md#when-the-server-uses-more-bits)"
 
 _MOST_UNDONE = 0.3

@@ -19,8 +19,6 @@ from flwr_robustcomp.strategies.replies.validation import RoundRequest, Validate
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["EARLY", "ByteCount", "Bytes", "Savings", "of_records", "of_replies"]
-
 _SMALL_SAVING = 4.0
 """The log explains a saving below this factor."""
 

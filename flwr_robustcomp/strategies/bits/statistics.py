@@ -27,8 +27,6 @@ from flwr_robustcomp.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import UNAVAILABLE
 
-__all__ = ["ArrayStatistics", "Trace", "Uncompared", "UpdateStatistics"]
-
 _MOST_BLOCKS = 4
 _BLOCK_STRIDE = 16
 _SAMPLE = 1024

@@ -1,5 +1,1 @@
 """The server's side of downlink compression: the model copy shared with nodes, its recent diffs, and each node's encoding."""
-
-from __future__ import annotations
-
-__all__ = []

@@ -68,8 +68,6 @@ from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.rounded import as_rows, nearest
 from flwr_robustcomp.wire.typed_record import TypedRecord
 
-__all__ = ["DeltaBuffer", "RoundedRows", "continues", "sampled_change", "signs_of"]
-
 RoundedRows = Mapping[str, Mask]
 """The rows to round, by the names of the arrays that have any."""
 

@@ -28,7 +28,7 @@ from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer
 from flwr_robustcomp.strategies.downlink.forms import Handler, ModelForms, Nodes
 from flwr_robustcomp.strategies.replies.checks import sender
 from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport
-from flwr_robustcomp.strategies.streaming.grid import kind_of
+from flwr_robustcomp.strategies.streaming.downloads import kind_of
 from flwr_robustcomp.strategies.streaming.stream import IterableStream, Stream
 from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.downlink import Downlink, Form
@@ -48,8 +48,6 @@ from flwr_robustcomp.wire.downlink.records import (
 )
 from flwr_robustcomp.wire.flower import LOG, Metadata, addressed, answering, sent_again
 from flwr_robustcomp.wire.flower.containers import records_in
-
-__all__ = ["DownlinkEncoder", "DownlinkState", "Sent", "Traffic"]
 
 
 @dataclass

@@ -26,14 +26,6 @@ from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.typed_record import TypedRecord
 
-__all__ = [
-    "Handler",
-    "ModelForms",
-    "Node",
-    "Nodes",
-    "cheapest",
-]
-
 
 @dataclass
 class Handler:

@@ -39,36 +39,6 @@ from flwr_robustcomp.wire.flower import OldApiStrategy
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = [
-    "BY_SHARE",
-    "FLOWER_STRATEGIES",
-    "KEYS",
-    "MEANS",
-    "NEED_CLIENTS",
-    "RULES",
-    "SAMPLING",
-    "SHARE",
-    "TREES_REFUSED",
-    "TREE_NAMES",
-    "carried_by",
-    "check_hostable",
-    "check_named",
-    "check_nodes",
-    "check_parameters",
-    "flower_ancestors",
-    "flower_class",
-    "has_rule",
-    "is_finite_state",
-    "is_local",
-    "is_of_the_app",
-    "is_optimiser",
-    "is_overridden",
-    "is_plain",
-    "is_user_code",
-    "layers_of",
-    "sampling_of",
-    "start_arguments",
-]
 
 Layer = TypeVar("Layer", Strategy, OldApiStrategy)
 

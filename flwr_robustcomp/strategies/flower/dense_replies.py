@@ -29,18 +29,6 @@ from flwr_robustcomp.strategies.replies.checks import RESERVED
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
 from flwr_robustcomp.wire.flower import LOG, UNKNOWN_ERROR, Metadata, error_reply, private_copy
 
-__all__ = [
-    "attachments_of",
-    "contents_as_sent",
-    "error_replies",
-    "for_numpy",
-    "mark_packed",
-    "model_key",
-    "refuse_updates",
-    "reply_content",
-    "warn_of_updates",
-]
-
 
 def model_key(updates: Sequence[Update], default: str) -> str:
     """Return the ArrayRecord key that most nodes used for the model, else ``default``. Flower needs one key for all."""

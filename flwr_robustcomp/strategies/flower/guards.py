@@ -25,18 +25,6 @@ from flwr_robustcomp.wire.flower.containers import records_in
 from flwr_robustcomp.wire.flower.strategies import CHECK
 from flwr_robustcomp.wire.npy import record_of
 
-__all__ = [
-    "FLOWERS_MEAN",
-    "OWN_ERROR",
-    "Guard",
-    "check_leniently",
-    "conform",
-    "ends_run",
-    "fill_in_numbers",
-    "incomplete",
-    "odd_ones",
-]
-
 OWN_ERROR = "All nodes had replied, and no reply was unlike the others."
 """The note on an exception of the app for which no node is to blame."""
 

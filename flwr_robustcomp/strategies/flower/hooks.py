@@ -9,8 +9,6 @@ from typing import Any
 
 from flwr_robustcomp._internal.signatures import signature_of
 
-__all__ = ["Hooks", "is_hook", "with_further", "with_names_of"]
-
 
 class Hooks:
     """A context in which calls to some of an object's methods, or callable attributes, go to other functions.

@@ -52,24 +52,6 @@ if TYPE_CHECKING:
 
     from flwr_robustcomp.compressors.packing import Packing
 
-__all__ = [
-    "NORM_BIT",
-    "PRIVATE",
-    "PRIVATE_DEFAULTS",
-    "accountant_of",
-    "calibrated",
-    "check_buffers",
-    "check_model",
-    "check_settings",
-    "check_wrapped",
-    "enclosing_wrapper",
-    "is_clipped",
-    "is_private",
-    "leave_out",
-    "never_zero",
-    "package_class",
-    "wrapper_in",
-]
 
 PRIVATE_DEFAULTS = {"filters": "norm", "length_screen": 0}
 """The settings that make the default defence a norm threshold, which keeps the guarantee."""

@@ -24,8 +24,6 @@ from flwr_robustcomp.wire.flower import Parameters, parameters_to_ndarrays
 from flwr_robustcomp.wire.npy import each_stored, record_of
 from flwr_robustcomp.wire.privacy import SPENT_RECORD
 
-__all__ = ["CLIP_RECORD", "Pin", "Stateful", "check_state", "follow", "has_foreign_moments", "hold", "stateful"]
-
 _MODELS = ("current_arrays", "current_weights", "initial_parameters")
 _MOMENTA = ("m_t", "momentum_vector")
 

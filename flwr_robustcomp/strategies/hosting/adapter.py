@@ -49,8 +49,6 @@ from flwr_robustcomp.wire.npy import record_of
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
 
-__all__ = ["NO_RESULT", "Aggregate", "Combined", "StrategyAdapter", "attributes_of", "in_common_dtypes", "narrowed", "widened"]
-
 
 class _Widened(wire.LazyArray):
     """A bfloat16 Array, ``narrow``, that becomes float32 each time it is read."""

@@ -26,8 +26,6 @@ from flwr_robustcomp.strategies.replies.metrics import medians
 from flwr_robustcomp.wire.flower import private_copy, reply_to, with_content
 from flwr_robustcomp.wire.npy import record_of
 
-__all__ = ["Consensus", "DecodedReplies"]
-
 
 class Consensus:
     """Tracks the entries of one array that have had the same value in all replies so far, if given ``among`` a mask.

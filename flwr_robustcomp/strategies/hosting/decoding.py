@@ -24,8 +24,6 @@ from flwr_robustcomp.strategies.post_processing import Draft, NextModel, PostPro
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.wire.npy import record_of
 
-__all__ = ["AcceptedUpdates", "KeptUpdates", "Model"]
-
 Model = Callable[[str], Tensor]
 """Returns the array of a name."""
 

@@ -33,8 +33,6 @@ from flwr_robustcomp.strategies.replies.validation import RoundRequest, Validate
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.records import UNCOLLECTED
 
-__all__ = ["DenseAggregation", "pass_on", "reject_spoilt"]
-
 
 @dataclass(frozen=True)
 class DenseAggregation:

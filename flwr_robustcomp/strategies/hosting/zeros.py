@@ -18,8 +18,6 @@ from flwr_robustcomp.defence.update import Update
 from flwr_robustcomp.ops.norms import array_norm
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
 
-__all__ = ["Zeros"]
-
 _NONE_IDLE = IdleSlices({}, {})
 
 

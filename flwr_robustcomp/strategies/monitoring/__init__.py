@@ -1,5 +1,1 @@
 """A run's history, and the findings and alarms that it gives. Nothing here changes a weight."""
-
-from __future__ import annotations
-
-__all__ = ()

@@ -19,8 +19,6 @@ from pydantic import BaseModel, ConfigDict, Field, PositiveFloat
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence, Move
 from flwr_robustcomp.strategies.report import RoundReport
 
-__all__ = ["RECENT", "Change", "ChangeWatch", "Incident", "StepWatch", "good_by_steps", "growing"]
-
 RECENT = 10
 """A change can explain trouble for so many rounds."""
 

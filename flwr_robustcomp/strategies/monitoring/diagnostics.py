@@ -22,8 +22,6 @@ from flwr_robustcomp.strategies.monitoring.symptoms import FAR_OUT, Evidence
 from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 
-__all__ = ["Drops", "NodeWatch", "WayBack", "common_fault", "uncovered_warning", "unlisted_warning", "weigh_drops"]
-
 Drops = tuple[frozenset[int], frozenset[int]]
 """One round's node ids: (those whose updates the Byzantine filters kept, those whose updates they dropped)."""
 

@@ -31,8 +31,6 @@ from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.strategies import only_apps_metrics
 
-__all__ = ["Patience", "RunHistory"]
-
 
 class Patience:
     """Counts the rounds without a quorum, and looks for a fault that all nodes share.

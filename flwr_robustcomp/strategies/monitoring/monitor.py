@@ -25,7 +25,6 @@ from flwr_robustcomp.wire.flower import LOG
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch, WayBack
 
-__all__ = ["Monitor"]
 
 _CLOSING_LINE = "In rounds %d to %d, the defence took the most weight by %s (docs/reference/findings.md#the-closing-line)"
 

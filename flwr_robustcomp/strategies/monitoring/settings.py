@@ -17,8 +17,6 @@ from flwr_robustcomp.filters.vectors import weight_budget
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["log_settings", "roster_warnings"]
-
 
 def log_settings(choice: StageChoice, roster: Roster, rule: Rule, sketch: int | None, memory: Memory | None) -> None:
     """Log the settings, in the tree that Flower's summaries have."""

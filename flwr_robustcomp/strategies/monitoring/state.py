@@ -16,8 +16,6 @@ from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD, Count, Standi
 from flwr_robustcomp.strategies.progress.tracker import ProgressState
 from flwr_robustcomp.strategies.state import Entry, Json
 
-__all__ = ["HistoryState", "MonitorState"]
-
 
 @dataclass(frozen=True)
 class MonitorState:

@@ -15,8 +15,6 @@ from flwr_robustcomp.roster import Roster, quoted
 from flwr_robustcomp.strategies.finding import Finding, Level, ranked
 from flwr_robustcomp.strategies.monitoring.symptoms import FAR_OUT, HUGE_NORM, Evidence
 
-__all__ = ["KINDS", "USE_DEFAULTS", "Remedies", "SymptomTracker", "times"]
-
 _REPLIES = 3
 """A finding arises after so many replies in a row with a symptom."""
 

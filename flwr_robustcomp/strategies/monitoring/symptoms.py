@@ -29,8 +29,6 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 
-__all__ = ["FAR_OUT", "HUGE_NORM", "Evidence", "Move", "measure_moves"]
-
 FAR_OUT = ("huge", "statistics")
 """The symptoms of which one reply can ruin the model."""
 

@@ -1,5 +1,1 @@
 """The nodes of a run: their names, sampling, counts of rejected replies, and quarantine."""
-
-from __future__ import annotations
-
-__all__ = ()

@@ -26,8 +26,6 @@ from flwr_robustcomp.strategies.report import labels_of
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.grids import aliases_on, is_simulated, partitions_on, resolved_on
 
-__all__ = ["Exclusion", "KnownSites", "NodeDirectory", "renumbered"]
-
 _ACCOUNT = "@"
 _MOST_LISTED = 50
 

@@ -16,8 +16,6 @@ from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.report import STRANGERS
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["LEDGER_RECORD", "Count", "Ledger", "Standing"]
-
 LEDGER_RECORD = "robustcomp.ledger"
 """Name of the checkpoint's ConfigRecord with the nodes' rejection counts, their quarantine and the findings."""
 

@@ -14,8 +14,6 @@ from flwr_robustcomp.defence.verdicts import Reason
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["Releases"]
-
 _TRIES = 2
 """Maximum number of times to ask a node for its version of this package. If its reply is rejected, the answer is lost."""
 

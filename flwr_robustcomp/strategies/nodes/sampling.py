@@ -25,21 +25,6 @@ from flwr_robustcomp.strategies.streaming.outages import RESTART_TIME
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.grids import PassingGrid, grids_in, has_superlink
 
-__all__ = [
-    "MinimumNodes",
-    "Sample",
-    "Sampler",
-    "Sampling",
-    "SamplingView",
-    "Training",
-    "ask_enough",
-    "ask_remaining",
-    "gather_nodes",
-    "mark_rare_sampling",
-    "sample_size",
-    "training_on",
-]
-
 _RARE = 0.25
 """Sampling fraction at or below which a node's error feedback residual is too stale to help."""
 

@@ -35,8 +35,6 @@ from flwr_robustcomp.wire.flower.strategies import OldFedAvg
 from flwr_robustcomp.wire.npy import each_stored, record_of
 from flwr_robustcomp.wire.old_api_records import WEIGHT_KEY, numbers_of
 
-__all__ = ["OldAdapter", "OldCall", "metrics_functions_of"]
-
 _FIT_METRICS = "fit_metrics_aggregation_fn"
 
 _Pairs = list[tuple[int, dict[str, Scalar]]]

@@ -35,22 +35,6 @@ from flwr_robustcomp.wire.old_api_records import (
     stypes_from_text,
 )
 
-__all__ = [
-    "OTHER_METRICS",
-    "AvailableClients",
-    "Failure",
-    "evaluations",
-    "metrics_of",
-    "metrics_records",
-    "model_of",
-    "node_of",
-    "parameters_in",
-    "refuse_secure_aggregation",
-    "request_to",
-    "scalars_of",
-    "trained",
-]
-
 Failure = tuple[ClientProxy, FitRes] | tuple[ClientProxy, EvaluateRes] | BaseException
 """An entry of the ``failures`` list in Flower's old API."""
 

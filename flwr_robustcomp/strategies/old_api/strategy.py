@@ -48,8 +48,6 @@ from flwr_robustcomp.wire.flower import (
 from flwr_robustcomp.wire.flower.callers import old_servers_rounds
 from flwr_robustcomp.wire.offer import RESEARCH_RECORD
 
-__all__ = ["DecompressedFit", "OldStrategy"]
-
 ConfigFn = Callable[[int], dict[str, Scalar]]
 EvaluateFn = Callable[[int, list[Any], dict[str, Scalar]], tuple[float, dict[str, Scalar]] | None]
 

@@ -1,5 +1,1 @@
 """Tracking of the evaluation across rounds: the best model, early stopping, and the alarm on a metric that falls."""
-
-from __future__ import annotations
-
-__all__ = ()

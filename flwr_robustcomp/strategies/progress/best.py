@@ -20,7 +20,6 @@ from flwr_robustcomp.wire.flower import LOG
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 
-__all__ = ["BestModel", "GoodModel"]
 
 _POOL_SAMPLES = 3
 _POOL_REPLIES = 25

@@ -17,8 +17,6 @@ from flwr_robustcomp.errors import printable
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationSample
 
-__all__ = ["Curve", "NodeCurves", "State", "ends_collapsed"]
-
 
 class State(BaseModel):
     """A model whose JSON keeps infinities."""

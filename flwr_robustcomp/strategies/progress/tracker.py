@@ -24,7 +24,6 @@ from flwr_robustcomp.wire.flower.callers import local_of, rounds_of_starts
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationSample
 
-__all__ = ["PROGRESS_RECORDS", "Progress", "ProgressState"]
 
 T = TypeVar("T")
 

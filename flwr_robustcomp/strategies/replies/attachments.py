@@ -23,8 +23,6 @@ from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.strategies.replies.checks import RESERVED, are_finite
 from flwr_robustcomp.wire.npy import record_of
 
-__all__ = ["FACTOR", "Outlier", "clip_further_arrays", "not_finite", "outliers", "unusual_values"]
-
 FACTOR = 5.0
 """A reply's metric or non-model array is clipped if it lies beyond the majority's range by more than this factor."""
 

@@ -16,38 +16,13 @@ from typing import Any, Generic, Self, TypeVar, cast
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.defence.update import Metrics, Update, common_to_most
+from flwr_robustcomp.defence.update import Metrics
 from flwr_robustcomp.defence.verdicts import Reason, Rejection
 from flwr_robustcomp.errors import NodeError, WireError, WorkerError, in_words, where
 from flwr_robustcomp.strategies.report import STRANGERS
 from flwr_robustcomp.strategies.streaming.stream import Stream
 from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.flower import LOG, SERVER_NODE_ID, Metadata
-
-__all__ = [
-    "RESERVED",
-    "Inbox",
-    "Limits",
-    "Metrics",
-    "Rejected",
-    "Size",
-    "Timing",
-    "Update",
-    "are_finite",
-    "check_asked",
-    "check_size",
-    "common_to_most",
-    "counted_drops",
-    "echo_limits",
-    "read_metrics",
-    "record_bytes",
-    "rejections",
-    "sender",
-    "shown",
-    "size_of",
-    "training_limits",
-]
-
 
 T = TypeVar("T")
 

@@ -27,8 +27,6 @@ from flwr_robustcomp.strategies.report import UNAVAILABLE, drops_in_words, late_
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG, Metadata
 
-__all__ = ["Evaluation", "EvaluationReceiver", "EvaluationSample"]
-
 _UNASKED = Limits.of((), Policy.models_per_reply)
 
 

@@ -35,20 +35,6 @@ from flwr_robustcomp.roster import Roster, Site
 from flwr_robustcomp.strategies.replies.checks import RESERVED, are_finite
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = [
-    "TOLD",
-    "MeanLimits",
-    "MetricBound",
-    "Reports",
-    "agreed_metrics",
-    "all_finite",
-    "filled_contents",
-    "finite_metrics",
-    "limits_of",
-    "median_metrics",
-    "medians",
-]
-
 TOLD = f"{RESERVED}told."
 """Prefix of the metrics that count how many clients contributed to each median."""
 

@@ -36,9 +36,6 @@ from flwr_robustcomp.wire.flower import LOG, Metadata, addressed
 from flwr_robustcomp.wire.flower.announced import DownloadLimit
 from flwr_robustcomp.wire.flower.containers import records_in
 
-__all__ = ["UpdateReceiver", "model_in", "models_in", "same_model", "with_round"]
-
-
 _NEEDS_KERNELS = 1 << 22
 """From so many weights on, NumPy's slower loops cost the server seconds in a round."""
 

@@ -26,8 +26,6 @@ from flwr_robustcomp.strategies.report import UNAVAILABLE
 from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
 from flwr_robustcomp.wire.flower import LOG, Metadata
 
-__all__ = ["StaleUpdates"]
-
 _SKETCHED = 1 << 15
 """Length of the count sketch that is kept of each recent global model; cosines estimated from it are within 0.006."""
 

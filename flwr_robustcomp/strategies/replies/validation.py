@@ -55,19 +55,6 @@ from flwr_robustcomp.wire.flower import LOG, Metadata, with_content
 from flwr_robustcomp.wire.flower.containers import content_of, records_in
 from flwr_robustcomp.wire.privacy import Spent
 
-__all__ = [
-    "Group",
-    "Overflow",
-    "RoundRequest",
-    "ValidatedReplies",
-    "apply_choices",
-    "combine_norms",
-    "further_arrays",
-    "mapped",
-    "sort_norm",
-    "validate",
-]
-
 
 @dataclass(frozen=True)
 class RoundRequest:

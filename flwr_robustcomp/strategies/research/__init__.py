@@ -1,5 +1,1 @@
 """Other papers' algorithms, which the default does not run."""
-
-from __future__ import annotations
-
-__all__ = []

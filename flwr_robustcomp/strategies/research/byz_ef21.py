@@ -26,8 +26,6 @@ from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 from flwr_robustcomp.wire.ef21 import ESTIMATE, Estimate, mended, moved
 from flwr_robustcomp.wire.flower import LOG, addressed
 
-__all__ = ["HESSIAN", "ByzEF21", "FedNL"]
-
 _LARGE = (2**12, 2**12)
 """Shape of the hypothetical array on which a compressor is validated before the model is known."""
 

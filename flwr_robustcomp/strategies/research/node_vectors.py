@@ -29,8 +29,6 @@ from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 from flwr_robustcomp.wire.ef21 import halved
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["NodeMomentum", "NodeVectors", "Precision", "VectorMemory", "as_sent"]
-
 
 class VectorMemory:
     """Stores vectors in memory, or in memory-mapped files if together they would exceed ``limit`` gigabytes.

@@ -27,8 +27,6 @@ from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.state import Tensors
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["CClip", "FLDetector", "NoisyFlame", "RobustLearningRate", "WeakDP"]
-
 _CENTRE = "centre"
 
 

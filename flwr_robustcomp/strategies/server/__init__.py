@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
-from flwr_robustcomp.strategies.server.server import RoundResult, Server
+from flwr_robustcomp.strategies.server.phases import RoundResult
+from flwr_robustcomp.strategies.server.server import Server
 
 __all__ = ["RoundResult", "Server"]

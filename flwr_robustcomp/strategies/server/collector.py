@@ -29,7 +29,6 @@ from flwr_robustcomp.wire.flower.grids import grids_in, has_superlink, is_simula
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.replies.stale_updates import StaleUpdates
 
-__all__ = ["Collected", "Collector", "Reader"]
 
 Reader = Callable[[str], str | None]
 """Given "train" or "evaluate", returns the name of the user's class that overrides the aggregation of those replies.

@@ -17,8 +17,6 @@ from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.transport import Transport
 
-__all__ = ["AppStrategy", "Combiner", "PackedMean"]
-
 
 class Combiner(Protocol):
     """The part of a `Server` that makes the next model."""

@@ -34,20 +34,6 @@ from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.transport import Transport
 
-__all__ = [
-    "Gauges",
-    "Replies",
-    "RoundResult",
-    "Skip",
-    "admit",
-    "finish",
-    "gauges_of",
-    "report_defence",
-    "report_undefended",
-    "select",
-    "skipping",
-]
-
 
 class Replies(NamedTuple):
     """A round's validated replies, fitted to the combiner and in one subspace."""

@@ -22,8 +22,6 @@ from flwr_robustcomp.strategies.flower.private import (
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.wire.privacy import Spent
 
-__all__ = ["Privacy", "privacy_of"]
-
 
 class Privacy:
     """The default, where the app's strategy adds no noise."""

@@ -53,7 +53,6 @@ if TYPE_CHECKING:
     from flwr_robustcomp.defence.chain import Defence
     from flwr_robustcomp.defence.stage import Correction, States
 
-__all__ = ["Aggregate", "RoundResult", "Server", "StageStates", "StagedDefence"]
 
 Aggregate = Callable[[Round], Outcome]
 """A strategy's own ``aggregate``, with its state."""
@@ -377,7 +376,8 @@ class Server:
 
     def save(self) -> RecordDict:
         """Return the records of the `ServerState`."""
-        from flwr_robustcomp.strategies.server.state import HistoryState, ServerState  # noqa: PLC0415 - only for checkpoints
+        from flwr_robustcomp.strategies.monitoring.state import HistoryState  # noqa: PLC0415 - only for checkpoints
+        from flwr_robustcomp.strategies.server.state import ServerState  # noqa: PLC0415 - only for checkpoints
 
         history = HistoryState.of(self.history)
         downlink = self.transport.downlink_encoder.save()

@@ -12,8 +12,6 @@ from flwr_robustcomp.strategies.bits.controller import BitRate
 from flwr_robustcomp.strategies.monitoring.state import HistoryState
 from flwr_robustcomp.strategies.state import Json, Records, Tensors
 
-__all__ = ["HistoryState", "ServerState"]
-
 _TWO_BITS = BitRate()
 
 

@@ -37,7 +37,6 @@ from flwr_robustcomp.wire.flower.grids import is_simulated
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.replies.stale_updates import StaleUpdates
 
-__all__ = ["Transport"]
 
 Offer = Callable[[Layout], Subspace]
 """`BitController.offer`, for one round."""

@@ -13,8 +13,6 @@ from flwr.app import Message
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.errors import require
 
-__all__ = ["GRACE", "Arrivals", "LateReplies", "Pace"]
-
 LateReplies = Literal["drop", "next"]
 """The policy for a reply that arrives after its round: drop it, or use it in the next round."""
 

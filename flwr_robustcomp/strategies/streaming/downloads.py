@@ -23,8 +23,6 @@ from flwr_robustcomp.wire.flower.announced import (
 from flwr_robustcomp.wire.flower.callers import flowers_loop
 from flwr_robustcomp.wire.flower.grids import grids_in, has_superlink, is_local, is_simulated
 
-__all__ = ["Downloads", "LimitedPulls", "kind_of", "limited_pulls"]
-
 _LIMITED = "_robustcomp_limited"
 """The attribute of a deployment's Grid that holds its `LimitedPulls`."""
 

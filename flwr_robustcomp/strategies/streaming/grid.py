@@ -31,8 +31,6 @@ from flwr_robustcomp.wire.flower.announced import (
 from flwr_robustcomp.wire.flower.grids import grids_in, is_local, is_simulated, online_since
 from flwr_robustcomp.wire.flower.stopping import ending_if_stopped
 
-__all__ = ["TICKET", "GridStream", "Link", "Overdue", "ensure_id", "kind_of"]
-
 TICKET = "robustcomp-"
 """Prefix of the id of a message that the Grid has not taken, such as one that is held for a busy node."""
 

@@ -15,8 +15,6 @@ from flwr_robustcomp.wire.flower.announced import is_queued
 from flwr_robustcomp.wire.flower.grids import online_since
 from flwr_robustcomp.wire.flower.stopping import ending_if_stopped
 
-__all__ = ["RESTART_TIME", "Outages"]
-
 RESTART_TIME = 300.0
 """Seconds that a round waits for nodes without which it would be lost. A SuperLink shuts a killed node out for one minute."""
 

@@ -12,8 +12,6 @@ from flwr_robustcomp.wire.flower import REPLY_UNAVAILABLE, answering, envelope, 
 from flwr_robustcomp.wire.flower.callers import loops_timeout
 from flwr_robustcomp.wire.flower.grids import PassingGrid, is_simulated
 
-__all__ = ["Rounds", "RunGrid"]
-
 _LATE = REPLY_UNAVAILABLE, "the round went on without this reply (robustcomp.arrivals)"
 """Flower's error code for an unavailable reply, and the reason that goes with it."""
 

@@ -7,8 +7,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from flwr.app import Message
 
-__all__ = ["IterableStream", "Stream"]
-
 
 class Stream(ABC, Iterable[Message]):
     """A single-use iterable of replies, which arrive in batches (`bursts`)."""

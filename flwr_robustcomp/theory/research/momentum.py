@@ -10,8 +10,6 @@ from flwr_robustcomp.theory.lag import lag_factor
 from flwr_robustcomp.theory.projection import largest_gradient
 from flwr_robustcomp.theory.research.primal_feedback import bound_of_descent, check_mean_smoothness, largest_fraction
 
-__all__ = ["DeMoA", "RoSDHB", "sampling_failure"]
-
 
 def sampling_failure(nodes: int, byzantine: int, sampled: int, *, tolerated: int | None = None, rounds: int = 1) -> float:
     """Return the probability that a round samples more Byzantine nodes than a filter tolerates.

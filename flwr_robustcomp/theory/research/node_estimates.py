@@ -9,8 +9,6 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.theory.lag import lag_factor
 from flwr_robustcomp.theory.research.primal_feedback import bound_of_descent, check_mean_smoothness, largest_fraction
 
-__all__ = ["ByzDM21", "ByzDashaPage"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class ByzDM21:

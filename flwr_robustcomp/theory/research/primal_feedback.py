@@ -8,17 +8,6 @@ from dataclasses import dataclass
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.theory.lag import lag_factor
 
-__all__ = [
-    "ByzEF21BC",
-    "FeedbackBothWays",
-    "PrimalErrorFeedback",
-    "bound_of_descent",
-    "check_mean_smoothness",
-    "largest_fraction",
-    "largest_root",
-    "sampling_noise",
-]
-
 
 @dataclass(frozen=True, kw_only=True)
 class PrimalErrorFeedback:

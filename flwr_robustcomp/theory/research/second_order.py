@@ -7,8 +7,6 @@ from dataclasses import dataclass
 
 from flwr_robustcomp.errors import require
 
-__all__ = ["LearntHessians", "TrimmedCubic", "TrimmedNewton", "step_spread"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class LearntHessians:

@@ -12,8 +12,6 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import require
 
-__all__ = ["DOWNLINKS", "MOST_BITS", "Downlink", "Form"]
-
 MOST_BITS = 4
 """The most bits per coordinate that `Arraywise` has."""
 

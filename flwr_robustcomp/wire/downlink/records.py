@@ -32,40 +32,6 @@ from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.packed import unpack_values
 from flwr_robustcomp.wire.typed_record import TypedRecord
 
-__all__ = [
-    "DTYPES_ARRAY",
-    "DTYPES_STYPE",
-    "HEADER",
-    "HELD",
-    "NOTHING",
-    "RESEND",
-    "UNPACKED",
-    "Acknowledgement",
-    "Header",
-    "Held",
-    "Kept",
-    "Resend",
-    "array_bytes",
-    "arrays_after",
-    "arrays_digest",
-    "attach_dtypes",
-    "change_record",
-    "detach_dtypes",
-    "has_downlink",
-    "objects_of",
-    "read_changes",
-    "read_reference",
-    "read_snapshot",
-    "reference_digest",
-    "reference_digests",
-    "references_in",
-    "shares_data",
-    "snapshot_record",
-    "stored_of",
-    "whole_array",
-    "write_reference",
-]
-
 HEADER = "robustcomp.downlink"
 """Name of the ConfigRecord in a server's message that says how the model is encoded (a `Header`)."""
 

@@ -38,19 +38,6 @@ from flwr_robustcomp.kernels.library import each_array
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = [
-    "DIGEST_MARK",
-    "Added",
-    "Advance",
-    "Change",
-    "Part",
-    "Replaced",
-    "Replica",
-    "Rounded",
-    "fingerprint",
-    "plus",
-]
-
 
 DIGEST_MARK = "x"
 """The first character of a `Replica.digest`."""

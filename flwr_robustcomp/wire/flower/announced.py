@@ -39,19 +39,6 @@ from flwr_robustcomp.wire.flower.callers import flowers_loop
 from flwr_robustcomp.wire.flower.grids import grids_in, has_superlink, is_flowers, is_local
 from flwr_robustcomp.wire.flower.stopping import ending_if_stopped
 
-__all__ = [
-    "Announced",
-    "DownloadLimit",
-    "SampleLink",
-    "announced",
-    "attributed",
-    "is_queued",
-    "make_id_secret",
-    "obstacle_to_limits",
-    "offline_reply",
-    "withdraw",
-]
-
 
 class SampleLink:
     """Serves ``reply``, which answers ``request`` with an array of `SIZE` bytes, in the installed Flower's own formats."""

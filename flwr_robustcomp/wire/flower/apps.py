@@ -9,8 +9,6 @@ import click
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire.flower import flower_version, internal
 
-__all__ = ["parse_run_config"]
-
 
 def parse_run_config(arguments: list[str], option: str = "run-config") -> dict[str, Any]:
     """Parse ``--run-config`` values as `flwr run` does, but raise for malformed text; errors call the flag ``option``."""

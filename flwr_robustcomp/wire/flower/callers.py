@@ -15,17 +15,6 @@ from typing import Any, TypeVar
 
 from flwr_robustcomp.wire.flower import internal
 
-__all__ = [
-    "callers",
-    "flowers_loop",
-    "inner_mods",
-    "local_of",
-    "local_of_start",
-    "loops_timeout",
-    "old_servers_rounds",
-    "rounds_of_starts",
-]
-
 T = TypeVar("T")
 
 _PASSING_ON = ("push_messages", "pull_messages")

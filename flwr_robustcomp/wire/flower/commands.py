@@ -18,16 +18,6 @@ from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire.flower import flower_version, internal, warn_renamed
 
-__all__ = [
-    "CLIENT_APP",
-    "SUPERNODE",
-    "Pauses",
-    "hook_supernode",
-    "load_command",
-    "prepare_client_app",
-    "reason_to_stay_cold",
-]
-
 CLIENT_APP, SUPERNODE = "flwr-clientapp", "flower-supernode"
 
 _PARSER = "flwr.supernode.cli.flower_supernode:_parse_args_run_supernode"

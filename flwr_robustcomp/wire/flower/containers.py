@@ -14,17 +14,6 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from flwr_robustcomp.wire.plain import array_of, fields_of
 
-__all__ = [
-    "config_in",
-    "config_of",
-    "content_of",
-    "private_copy",
-    "private_record",
-    "record_of",
-    "records_in",
-    "shallow_copy",
-]
-
 T = TypeVar("T")
 Record = TypeVar("Record", bound=ArrayRecord | ConfigRecord | MetricRecord)
 Container = TypeVar("Container", bound=ArrayRecord | ConfigRecord | MetricRecord | RecordDict)

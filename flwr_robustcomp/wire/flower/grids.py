@@ -17,20 +17,6 @@ from flwr_robustcomp.errors import in_words
 from flwr_robustcomp.roster import PARTITION, Roster, fingerprint
 from flwr_robustcomp.wire.flower import LOG, ClientManager, Run, internal, warn_once
 
-__all__ = [
-    "PassingGrid",
-    "aliases_on",
-    "grids_in",
-    "has_superlink",
-    "is_flowers",
-    "is_in_memory",
-    "is_local",
-    "is_simulated",
-    "online_since",
-    "partitions_on",
-    "resolved_on",
-]
-
 
 class PassingGrid(Grid):
     """A Grid wrapper that forwards every call and attribute, such as a simulation's partitions, to the wrapped Grid."""

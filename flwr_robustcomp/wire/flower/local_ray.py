@@ -10,8 +10,6 @@ from unittest.mock import patch
 
 from flwr_robustcomp._internal.local_ray import RAY_RESOURCES, RAY_VARIABLES, with_variables
 
-__all__ = ["start_local_ray", "with_ray_token"]
-
 
 def start_local_ray(ray: Any, **options: Any) -> None:
     """Call ``ray.init`` for a new Ray on this machine. Its workers keep the user's home, and a later join is not affected."""

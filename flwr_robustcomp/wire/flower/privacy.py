@@ -24,8 +24,6 @@ from flwr_robustcomp.randomness import secret_gaussians
 from flwr_robustcomp.wire.flower import warn_once
 from flwr_robustcomp.wire.flower.callers import callers
 
-__all__ = ["adapting_norm", "check_arrays", "make_noise_secret"]
-
 _ADAPTING = {"_geometric_update", "aggregate_fit"}
 """The methods, of the new API and of the old, within which Flower adapts the clipping norm."""
 

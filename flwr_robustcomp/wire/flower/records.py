@@ -12,8 +12,6 @@ from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp.wire.flower import warn_renamed
 
-__all__ = ["UNCOLLECTED", "SentAs", "can_substitute"]
-
 
 class SentAs(ArrayRecord):
     """An ArrayRecord that local code reads as usual, but that Flower transmits as another record, the result of `sent`."""

@@ -15,8 +15,6 @@ from unittest.mock import patch
 from flwr.server import Server
 from flwr.serverapp.strategy import Result, Strategy
 
-__all__ = ["intercepting_loops"]
-
 
 @contextmanager
 def intercepting_loops(on_start: Callable[..., Result], on_fit: Callable[..., Any]) -> Iterator[None]:

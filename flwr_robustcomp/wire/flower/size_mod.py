@@ -14,8 +14,6 @@ from flwr.app import Array, ArrayRecord, Message, RecordDict
 
 from flwr_robustcomp.wire.flower import internal
 
-__all__ = ["count_packed_arrays"]
-
 _COUNTER = "_get_array_record_size_stats"
 
 

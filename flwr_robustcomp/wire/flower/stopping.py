@@ -8,8 +8,6 @@ from collections.abc import Iterator
 
 from flwr_robustcomp.wire.flower import internal
 
-__all__ = ["ending_if_stopped"]
-
 
 @contextlib.contextmanager
 def ending_if_stopped() -> Iterator[None]:

@@ -11,8 +11,6 @@ from pathlib import Path
 from flwr_robustcomp.wire.flower import warn_once
 from flwr_robustcomp.wire.flower.callers import callers
 
-__all__ = ["COMMAND_MODULE", "flower_home", "is_deployed", "supernode_address"]
-
 COMMAND_MODULE = "flwr.supernode.cli.flwr_clientapp"
 """The module of the ``flwr-clientapp`` command, which a ClientApp process imports before it loads the app."""
 

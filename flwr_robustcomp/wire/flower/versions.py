@@ -5,8 +5,6 @@ from __future__ import annotations
 import functools
 from importlib.metadata import PackageNotFoundError, version
 
-__all__ = ["TESTED", "flower_version", "is_newer_than_tested"]
-
 TESTED = ("1.32.0", "1.47.0")
 """The versions on which the tests have passed, oldest first. docs/reference/installation.md says which tests."""
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from flwr_robustcomp.observers.records.record import RoundRecord
-from flwr_robustcomp.simulations.comparison.compare import Row, curves_of, format_metric, headline, summarize
+from flwr_robustcomp.observers.records.record import RoundRecord, format_metric
+from flwr_robustcomp.simulations.comparison.compare import Row, curves_of, headline, summarize
 from flwr_robustcomp.simulations.scenario.suite import Group, Suite, SuiteCell
 from tests.simulations.kit import SMALL
 

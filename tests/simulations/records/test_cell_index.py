@@ -6,10 +6,11 @@ from pathlib import Path
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.observers.records.curves import CELLS_FILE, read_cells
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.problems import Problem
 from flwr_robustcomp.simulations.records import resolved as cell_index
-from flwr_robustcomp.simulations.records.resolved import CELLS_FILE, cell_lines, check_folder, read_cells
+from flwr_robustcomp.simulations.records.resolved import cell_lines, check_folder
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from flwr_robustcomp.simulations.scenario.setup import make_problem
 from tests.simulations.kit import digits, small

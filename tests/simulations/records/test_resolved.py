@@ -2,11 +2,12 @@
 
 import pytest
 
+from flwr_robustcomp.defence.default import DEFENCE
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.observers.records.curves import read_cells
 from flwr_robustcomp.simulations import Scenario
-from flwr_robustcomp.simulations.records.resolved import as_checkpointed, lost_by_checkpoint, read_cells, resolved
+from flwr_robustcomp.simulations.records.resolved import as_checkpointed, lost_by_checkpoint, resolved
 from flwr_robustcomp.simulations.runs.sweep import run_cells
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
 SPARSE = {"name": "top-k", "ratio": 0.2}
 WITHOUT_RANGES = DEFENCE.replace("+coordinate-limit", "")

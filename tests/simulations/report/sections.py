@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from flwr_robustcomp.simulations.report.study import Run, Section
+from flwr_robustcomp.simulations.report.section import Run, Section
 from flwr_robustcomp.simulations.scenario.suite import Suite, SuiteCell
 
 SEEDS = (0, 1)

@@ -13,9 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.observers.records.curves import ROUNDS_FILE
+from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE
 from flwr_robustcomp.simulations.records.provenance import COSTS_FILE, RUNS_FILE
-from flwr_robustcomp.simulations.records.resolved import CELLS_FILE
 from flwr_robustcomp.simulations.report import page as page_module
 from flwr_robustcomp.simulations.report import report
 from flwr_robustcomp.simulations.report.study import read_study

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from flwr_robustcomp.simulations.report.page import expense
-from flwr_robustcomp.simulations.report.study import Section, read_study
+from flwr_robustcomp.simulations.report.section import Section
+from flwr_robustcomp.simulations.report.study import read_study
 
 pytestmark = pytest.mark.slow
 

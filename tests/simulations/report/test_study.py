@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.observers.records.curves import ROUNDS_FILE
+from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE, note_start
-from flwr_robustcomp.simulations.records.resolved import CELLS_FILE
 from flwr_robustcomp.simulations.report import report
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.runs.sweep import run_cells

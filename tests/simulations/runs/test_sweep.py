@@ -8,11 +8,10 @@ from typing import Any
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
+from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, read_curves
 from flwr_robustcomp.observers.records.record import Recorder, RecordError, RoundRecord, read_records
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.records.provenance import COSTS_FILE
-from flwr_robustcomp.simulations.records.resolved import CELLS_FILE
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.runs import run as attempt
 from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from flwr_robustcomp import Aggregator, ConfigurationError
-from flwr_robustcomp.defence.default import STAGES
+from flwr_robustcomp.defence.stages import STAGES
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.strategies.aggregator.aggregator import describe, rebuild
 from tests.releases.aggregators import SHAPES, updates

@@ -16,10 +16,10 @@ from flwr_robustcomp.compressors import Compressor, CrossPolytope, Identity, L1S
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import compress_spans
+from flwr_robustcomp.defence.budget import Weighting
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.ops.norms import vector_norm
 from flwr_robustcomp.strategies import NormThreshold, RoundReport
-from flwr_robustcomp.strategies.norm_threshold import Weighting
 from tests.compressors.samples import PACKINGS, SOME, rng
 from tests.support.apps import Model, app, flat, gaussian_model, node
 from tests.support.effort import in_turn

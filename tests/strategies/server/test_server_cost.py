@@ -25,10 +25,10 @@ from flwr_robustcomp import (
     wire,
 )
 from flwr_robustcomp.compressors import COMPRESSORS
+from flwr_robustcomp.defence.default import RECIPE
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Arrivals
-from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from flwr_robustcomp.theory.catalogue import CATALOGUE
 
 SHAPE, NODES = (130, 64), 15
