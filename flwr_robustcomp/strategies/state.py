@@ -25,16 +25,18 @@ import functools
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Annotated, Any, NamedTuple, TypeVar, cast, get_args, get_origin, get_type_hints  # noqa: TID251 - only our classes
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeVar, cast, get_args, get_origin, get_type_hints  # noqa: TID251 - only our classes
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from pydantic import TypeAdapter, ValidationError
-from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, WireError, printable
 from flwr_robustcomp.wire.typed_record import TypedRecord
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 S = TypeVar("S")
 

@@ -18,6 +18,12 @@ RECIPE = 'strategy.filters = "loose-clipping+directions+spectral"'
 FAILING = {"failing": [[3], list(range(20))]}
 
 
+@pytest.fixture(autouse=True)
+def nodes_as_released(monkeypatch):
+    """Released nodes marked no rows that only decay, so the server left their rounding noise in the model."""
+    monkeypatch.setattr("flwr_robustcomp.clients.trained.decaying_slices", lambda before, after: {})
+
+
 def case(name, release, lines=(), **options):
     return pytest.param(release, list(lines), options, id=f"{release}-{name}")
 
