@@ -1,6 +1,7 @@
 """The examples, the pip requirement and the `flwr run` command that fit this installation.
 
-The package is on no index. Its bare name would make Flower or pip fail, or install a stranger's package.
+A pip requirement that points to this package by URL, for an app's dependencies. The package is on no index. Its bare name would
+make Flower or pip fail, or install a stranger's package.
 """
 
 from __future__ import annotations

@@ -7,7 +7,8 @@ Each vector has one scale per block of coordinates. For reproducible rounding, a
 ranges (`Pieces`). On each range, the integer inner product of the signs is multiplied by the first vector's scale, then by the
 second's, and the results are added in order. With one scale per vector, the integers are summed first.
 
-At one coordinate, k vectors have the values s_i e_i, with signs e_i in {-1, 0, 1} and scales s_i >= 0. Number the vectors by
+The coordinate-wise trimmed mean of scaled sign vectors, computed with bit-sliced counters instead of sorting. At one
+coordinate, k vectors have the values s_i e_i, with signs e_i in {-1, 0, 1} and scales s_i >= 0. Number the vectors by
 decreasing scale. If vector i is the r-th with a positive value, r - 1 values lie above it and k - r below. So with b values
 trimmed from each end, it survives if b < r <= k - b. The same rule holds among the negatives. Zeros add nothing, and ties are
 equal values, so their order does not affect the sum.

@@ -1,6 +1,7 @@
 """The next model: its draft, its remainders in half precision, and the repair of its dtypes, ranges and ties.
 
-The mean of the nodes' steps is often below half the spacing of bfloat16 or float16, even if each node has moved some weights.
+Error feedback for a model in half precision: what rounding takes from a step is added to the next (Kahan summation). The mean
+of the nodes' steps is often below half the spacing of bfloat16 or float16, even if each node has moved some weights.
 """
 
 from __future__ import annotations

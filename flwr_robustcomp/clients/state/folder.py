@@ -1,7 +1,8 @@
 """The state folder: large client state lives in memory-mapped files, which `Context.state` names and which expire.
 
-A node is not told that a run has ended, and no process lasts between two messages to hold a lock. So a run counts as ended by
-how long its files have been unused, and by how many other runs have used the node since.
+The expiry of state files that other runs have left on a node. A node is not told that a run has ended, and no process lasts
+between two messages to hold a lock. So a run counts as ended by how long its files have been unused, and by how many other runs
+have used the node since.
 
 The outermost mod loads and saves the files, so no other mod knows about them. File names derive from the run, node, record and
 version, so a state cannot point outside the folder. A file's previous version is kept, because Flower saves `Context.state`

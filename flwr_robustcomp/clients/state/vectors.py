@@ -1,8 +1,9 @@
 """The vectors that a node keeps between rounds, such as a residual or a momentum, and their reset when training starts afresh.
 
-Flower passes a node's state on from one run to the next in a series of runs. The later run keeps that state only if its server
-resumed from a checkpoint, or if it begins with the model that the node evaluated last. State from rounds that a
-rollback has abandoned is never kept.
+Reset a node's residual, momentum and gradient estimates when training starts afresh, in the same run or a later one. Flower
+passes a node's state on from one run to the next in a series of runs. The later run keeps that state only if its server resumed
+from a checkpoint, or if it begins with the model that the node evaluated last. State from rounds that a rollback has abandoned
+is never kept.
 """
 
 from __future__ import annotations

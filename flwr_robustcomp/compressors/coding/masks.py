@@ -1,7 +1,7 @@
 """The encodings of masks of rows and of zeros, and the bounded decompression of zlib streams.
 
-A mask is empty if the array has its zeros where it had them before. Otherwise it is a zlib stream of one bit for each entry,
-with the first bit highest.
+Masks of an array's zeros, by which the receiver takes the noise of rounding out of a pruned array. A mask is empty if the array
+has its zeros where it had them before. Otherwise it is a zlib stream of one bit for each entry, with the first bit highest.
 """
 
 from __future__ import annotations

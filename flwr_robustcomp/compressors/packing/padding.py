@@ -3,8 +3,9 @@
 As an update, padding is as large as the weights. Its quantisation error would swamp the training, and the defence would clip
 it. So it travels as a mask beside the update.
 
-`Arraywise` keeps that noise out of untouched rows. With these masks, the receiver does the same for any other axis, such as the
-frozen outputs of a Keras kernel, and for slices that only decay, such as the idle rows of a moving average.
+The slices of an array that training leaves alone, so that nothing would correct the noise of rounding in them. `Arraywise`
+keeps that noise out of untouched rows. With these masks, the receiver does the same for any other axis, such as the frozen
+outputs of a Keras kernel, and for slices that only decay, such as the idle rows of a moving average.
 """
 
 from __future__ import annotations

@@ -1,10 +1,12 @@
 """The root's measurements of the nodes, its bounds on single arrays, and its running statistics.
 
-Against a minority, that third lies in the honest range, however poor the root's examples are. Against a majority of up to two
-thirds, the result lies between the root's value and an honest one.
+Bounds on single arrays that hold against a majority: the root's value counts, but only within the nodes' middle third. Against
+a minority, that third lies in the honest range, however poor the root's examples are. Against a majority of up to two thirds,
+the result lies between the root's value and an honest one.
 
-The nodes measure them before the step. Training does not read them, so attackers can shift a layer's inputs unnoticed, until
-the statistics no longer fit. The root measures them before and after the step.
+Moves running statistics, such as BatchNorm's, along with the weights. The nodes measure them before the step. Training does not
+read them, so attackers can shift a layer's inputs unnoticed, until the statistics no longer fit. The root measures them before
+and after the step.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The charts' shared configuration, colours, labels and script, and rendering without a browser.
 
-Charts refer to colours by CSS variable, such as ``var(--s0)``, so one drawing suits the light theme, the dark theme and print.
-An exported figure has no style sheet, so `printed` substitutes the light colours.
+The colours of pages, charts and exported figures. Charts refer to colours by CSS variable, such as ``var(--s0)``, so one
+drawing suits the light theme, the dark theme and print. An exported figure has no style sheet, so `printed` substitutes the
+light colours.
 """
 
 from __future__ import annotations

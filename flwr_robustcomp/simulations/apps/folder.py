@@ -1,6 +1,7 @@
 """A Flower app's folder: its manifest, its archive for a cluster, and the temporary copy in which it runs.
 
-Windows shapes this module. It deletes no file that is open or read-only, and lets few users make symbolic links.
+The files of an app's temporary copy: where they lie, and how they are reset and removed. Windows shapes this code. It deletes
+no file that is open or read-only, and lets few users make symbolic links.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """The attackers' copy of the server, which runs the app's code without a trace in the real run.
 
-A copy of a strategy still shares the process with the original: its log, random generators, variables and files. This module
-keeps ordinary Python code from changing them. It is no sandbox: the network, other processes, files that are already open, and
-files that native code other than `torch.save` writes are not covered.
+Running the app's code for an attacker, so that the real run sees no trace of it. A copy of a strategy still shares the process
+with the original: its log, random generators, variables and files. This module keeps ordinary Python code from changing them.
+It is no sandbox: the network, other processes, files that are already open, and files that native code other than `torch.save`
+writes are not covered.
 """
 
 from __future__ import annotations

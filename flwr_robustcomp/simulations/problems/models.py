@@ -1,7 +1,8 @@
 """The networks of a scenario, built-in or the user's: their weights, and gradients for several nodes at once.
 
-A node's gradient must not depend on the nodes beside it, or the engines would give different curves. So each node has its own
-matrix products, whose shapes depend on that node alone. BLAS also rounds by the alignment of a matrix, which is kept equal too.
+The gradients of a dense network for several nodes at once, which share one pass through autograd. A node's gradient must not
+depend on the nodes beside it, or the engines would give different curves. So each node has its own matrix products, whose
+shapes depend on that node alone. BLAS also rounds by the alignment of a matrix, which is kept equal too.
 """
 
 from __future__ import annotations

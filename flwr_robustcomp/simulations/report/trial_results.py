@@ -1,7 +1,8 @@
 """Analysis of a trial: which recipes keep the app's quality, withstand attacks and save time.
 
-It assumes that nodes work in parallel, each on its own link, equally fast both ways. Latency counts per network request, of
-which a Flower message needs many. Training time and Flower's fixed cost per message are ignored: the plugin changes neither.
+The time that compression saves on a link of a given speed. It assumes that nodes work in parallel, each on its own link,
+equally fast both ways. Latency counts per network request, of which a Flower message needs many. Training time and Flower's
+fixed cost per message are ignored: the plugin changes neither.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Run many scenarios here or on Ray, record them, and reuse those that have finished.
 
-Digests show only the files that are named somewhere. The result shows every input of that round, however it was read.
+The check before a recorded run with the user's code or data is reused: its first round must give the same result again. Digests
+show only the files that are named somewhere. The result shows every input of that round, however it was read.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The recipes and attacks of `robustcomp trial`, and the order in which they run.
 
-The first stage has the app, the default and any root. Each further one follows from the results so far:
+The order of the runs of `robustcomp trial`. A run is made only if its result could change the verdict. The first stage has the
+app, the default and any root. Each further one follows from the results so far:
 
 1. The other defences run if the default loses quality, or if an attack beats it or the recommended recipe. Otherwise none of
    them could be clearly better.

@@ -1,8 +1,8 @@
 """The inputs of an `Aggregator`: their form, their validation, and whether they are whole models.
 
-No test can always tell them from updates that agree and change slowly, so nothing is refused. The aggregator measures such
-vectors from its last result instead of from zero, which gives a robust mean of either kind, and `within_both_bounds` keeps the
-bound on its length for either kind.
+Recognises whole models that were passed to an `Aggregator` as updates. No test can always tell them from updates that agree and
+change slowly, so nothing is refused. The aggregator measures such vectors from its last result instead of from zero, which
+gives a robust mean of either kind, and `within_both_bounds` keeps the bound on its length for either kind.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The dense replies that Flower's strategies expect, and noticing that nodes send updates in place of weights.
 
-Nodes compress x = w - reply, where w is the global model. For trained weights, <x, w> is near zero. For an update, x is about
-w. The error of compression is then as large as the model, and a mean of the replies replaces the model by a step.
+Noticing that an app's nodes reply with updates, although the server reads their replies as weights. Nodes compress x = w -
+reply, where w is the global model. For trained weights, <x, w> is near zero. For an update, x is about w. The error of
+compression is then as large as the model, and a mean of the replies replaces the model by a step.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Flower's differential privacy wrappers: where they may stand, the allow-list of settings, and the mean that gets their noise.
 
-This is an allow-list. It reads the built strategy, so it does not matter how a setting was given. A setting that is not listed
-must keep its default, and so must a new one until it is shown to be safe and gets a row in docs/reference/privacy.md.
+The settings under which one node moves the mean by no more than the noise of Flower's privacy wrappers assumes. This is an
+allow-list. It reads the built strategy, so it does not matter how a setting was given. A setting that is not listed must keep
+its default, and so must a new one until it is shown to be safe and gets a row in docs/reference/privacy.md.
 
 A wrapper's noise fits a plain mean of ``num_sampled_clients`` updates of norm C at most. docs/reference/privacy.md lists the
 combinations in which one node has no more influence than that, and `check_wrapped` refuses all others.

@@ -1,7 +1,7 @@
 """The nodes' names and exclusions, and the sites whose state follows them to a new id.
 
-Flower draws an id from 64 random bits, so a number that equals one is that id. No part of the state, not even a user's stage,
-has to say where it keeps its ids.
+Moves saved state from the former ids of sites to their new ones. Flower draws an id from 64 random bits, so a number that
+equals one is that id. No part of the state, not even a user's stage, has to say where it keeps its ids.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The patches that keep Flower's differential privacy: what it clips and by which norm, and where it draws its noise.
 
-Flower draws it from NumPy's global generator, which an app or any of its libraries may seed at any moment. Noise that can be
-drawn again can be subtracted. Flower has no argument for a generator, so the name ``np`` is rebound in its modules that draw.
+The source of Flower's differential privacy noise. Flower draws it from NumPy's global generator, which an app or any of its
+libraries may seed at any moment. Noise that can be drawn again can be subtracted. Flower has no argument for a generator, so
+the name ``np`` is rebound in its modules that draw.
 """
 
 from __future__ import annotations
