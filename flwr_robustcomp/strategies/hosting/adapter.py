@@ -347,9 +347,11 @@ class StrategyAdapter:
             contents = [attachments_of(update, expected.weight_key) for update in replies]
             odd = {}
             if self.has_own_code and not expected.personal:
-                for index in incomplete(contents, trim):
+                for index, how in incomplete(contents, trim).items():
                     fill_in_numbers(replies[index].message.content, contents)
                     contents[index] = attachments_of(replies[index], expected.weight_key)
+                    if self.is_news(f"the metrics of node {replies[index].node_id}"):
+                        LOG.info("\t> node %d %s. The median stands in for a missing number", replies[index].node_id, how)
                 odd = incomplete(contents, trim)
             odd = self.guard.suspects_to_leave_out(self.method, contents) | odd
             reasons = {replies[index].node_id: f"its records differ from most: it {how}" for index, how in odd.items()}

@@ -95,7 +95,7 @@ class Downlink:
 
     def __post_init__(self) -> None:
         is_width = _is_count(self.bits, 1) and self.bits <= MOST_BITS
-        require(is_width, "downlink.bits", self.bits, "1, 2, 3 or 4: it goes below that with the uplink")
+        require(is_width, "downlink.bits", self.bits, "1, 2, 3 or 4 (for fewer, set robustcomp.bits)")
         is_real = isinstance(self.lag, int | float) and not isinstance(self.lag, bool)
         require(is_real and 0 < self.lag < math.inf, "downlink.lag", self.lag, "positive and finite")
         require(self.keep is None or _is_count(self.keep, 1), "downlink.keep", self.keep, "an integer from 1, or None")
