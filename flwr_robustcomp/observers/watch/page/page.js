@@ -4,7 +4,7 @@
   // Names come from records: they are set as text, never as markup.
   const make = (tag, text, ...classes) => {
     const element = Object.assign(document.createElement(tag), { textContent: text });
-    element.classList.add(...classes);
+    element.classList.add(...classes.filter(Boolean));
     return element;
   };
   const select = find("select");
