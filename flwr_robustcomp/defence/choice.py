@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, Self
 
 from flwr_robustcomp.defence.budget import Weighting, checked_length_screen
@@ -136,10 +136,11 @@ class StageChoice:
 
     def _screen(self) -> LengthScreen:
         before_clipping = any(stage.limits_norms for stage in self.stages)
+        clips_buffers = before_clipping and any(stage.name == "array-limit" for stage in self.stages)  # it is that stage's part
+        screen = LengthScreen(factor=self.length_screen, before_clipping=before_clipping, clips_buffers=clips_buffers)
         if "length_screen" not in self.defaults:
-            return LengthScreen(factor=self.length_screen, factor_of_two=None, before_clipping=before_clipping)
-        hears_stages = before_clipping and not self.filters
-        return LengthScreen(factor=self.length_screen, before_clipping=before_clipping, hears_stages=hears_stages)
+            return replace(screen, factor_of_two=None)
+        return replace(screen, hears_stages=before_clipping and not self.filters)
 
 
 def _names(stages: Sequence[Stage]) -> str:

@@ -45,7 +45,7 @@ class LengthScreen(Stage):
 
     ``before_clipping`` is set if a later stage clips norms. It then uses the largest median so far, so nodes that keep training
     are not dropped when others stop. An update whose norm is explained by its node's example count passes, to be clipped.
-    A small array that outweighs the rest of its update, such as a scaler, is first clipped by itself (`defence.buffers`).
+    With ``clips_buffers``, a small array that outweighs the rest of its update, such as a scaler, is first clipped by itself.
 
     Up to ``factor_of_two`` times the median, an update also passes if it has one of the ``excuses``. With
     ``hears_stages``, these are the other stages' `Stage.length_excuses`:
@@ -60,6 +60,7 @@ class LengthScreen(Stage):
     before_clipping: bool = False
     excuses: Collection[Excuse] = ()
     hears_stages: bool = False
+    clips_buffers: bool = False
 
     name: ClassVar[str] = "length-screen"
 
@@ -75,7 +76,7 @@ class LengthScreen(Stage):
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Drop updates whose norm is far above the median. The state keeps the highest cut-off, and each node's first norm."""
-        if self.before_clipping:
+        if self.clips_buffers:
             survivors = clip_buffers(survivors, survivors.expected(self.trim), _OVERLONG)
         factor = self.factor_for(survivors.asked)
         median = length_limit(survivors.full_lengths, survivors.budget.expected(self.trim), 1)

@@ -216,7 +216,7 @@ def test_rows_are_decoded_across_blocks_pieces_and_tails(compressor):
 
 @pytest.fixture
 def attacked():
-    suite = Suite.from_toml(Path(__file__).parents[3] / "examples" / "backdoor.toml")
+    suite = Suite.from_toml(Path(__file__).parents[2] / "examples" / "backdoor.toml")
     return {cell.group.strategy: cell.scenario for cell in suite.cells() if cell.scenario.byzantine}
 
 

@@ -408,6 +408,6 @@ def test_the_stated_saving_is_that_of_all_bytes_and_a_small_one_names_its_record
     apps = [App(train, 5, settings, evaluate=evaluate) for settings in (None, {"policy.quorum": 3})]
     for app in apps:
         app.run(Collecting(fraction_evaluate=float(seed % 2)), FIRST, 4)
-    (line,) = [each for each in caplog.records if each.module == "byte_count"]
+    (line,) = [each for each in caplog.records if each.module == "savings"]
     assert line.args[0] == pytest.approx(apps[0].bytes / apps[1].bytes, rel=0.02)
     assert "'more'" in line.getMessage()

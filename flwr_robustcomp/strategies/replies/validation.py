@@ -437,7 +437,7 @@ def further_arrays(update: Update, key: str, like: Mapping[str, Tensor]) -> dict
     >>> import torch
     >>> from flwr.app import ArrayRecord, Message, RecordDict
     >>> from flwr_robustcomp import to_arrays
-    >>> from flwr_robustcomp.strategies.replies.checks import Update
+    >>> from flwr_robustcomp.defence.update import Update
     >>> class Reply:
     ...     content = RecordDict({"control": to_arrays({"w": torch.tensor([1.0, 2.0])})})
     >>> update = Update(Reply, 7, (), {}, None, {})
