@@ -17,6 +17,7 @@ from flwr_robustcomp.defence.server_step import check_step_size
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.base import CompressedStrategy, EvaluateFn, SharedOptions
 from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_nodes, check_parameters, is_overridden, layers_of
+from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
@@ -180,7 +181,9 @@ class Decompressed(Undefended, Protected):
 
     def start(self, grid: Grid, initial_arrays: ArrayRecord, *args: Any, **kwargs: Any) -> Result:
         """Run the training, through the inner strategy's ``start`` if it overrides that method."""
-        return super().start(grid, initial_arrays, *args, **kwargs)
+        overridable = {name: getattr(self, name) for name in ("begin", "observed", "check_nodes")}
+        with Hooks(self.defence, overridable):  # the defence calls these, and must reach a subclass's
+            return super().start(grid, initial_arrays, *args, **kwargs)
 
     def begin(self, grid: Grid, timeout: float | None = 3600, *, whole: bool | None = None) -> Grid:
         """Return the Grid for a loop of your own, as `CompressedStrategy.begin` does."""

@@ -31,7 +31,7 @@ REGISTRIES = {
     "filters": ".filters:FILTERS",
     "problems": ".simulations.problems:PROBLEMS",
     "rules": ".filters.rules:RULES",
-    "stages": ".strategies.defence.default:STAGES",
+    "stages": ".defence.default:STAGES",
     "steps": ".strategies.registry:STEPS",
     "strategies": ".strategies.registry:STRATEGIES",
 }

@@ -32,6 +32,8 @@ def test_checkpoints_resume_on_their_curve_even_after_a_second_stop(release, tmp
         tolerance = 0.3 if lost_by_checkpoint(as_begun(scenario, folder), folder) else 1e-5
         if name == "drive-of-zeros":  # the releases rotated the zeros too, and masked them
             tolerance = max(tolerance, 1e-3)
+        if name == "replica":  # the releases rounded its changes with another codec
+            tolerance = max(tolerance, 1e-2)
         stored.run_until(scenario, folder, 3)
         records = run_scenario(scenario, checkpoint=folder, observe=seen.append)
         assert [record["round"] for record in seen] == [4], name
@@ -63,7 +65,7 @@ def test_an_app_is_told_which_settings_differ_from_its_checkpoint(release, tmp_p
 def test_a_comparison_runs_again_and_its_results_are_kept(release, tmp_path, lost_rounds, monkeypatch):
     # As a later release would, so that the newest one is an earlier one too.
     monkeypatch.setattr("flwr_robustcomp.simulations.records.inputs._source_digest", lambda root: "later")
-    for module in ("packages", "run_index"):
+    for module in ("inputs", "run_index"):
         monkeypatch.setattr(f"flwr_robustcomp.simulations.records.{module}.__version__", "99.0.0")
     out = tmp_path / "comparison"
     lines = (out / "rounds.jsonl").read_text().splitlines(keepends=True)

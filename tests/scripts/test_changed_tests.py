@@ -36,8 +36,8 @@ def test_a_file_leads_to_its_tests(file, tests):
     ("source", "tests"),
     [
         ("roster.py", "test_roster.py"),
-        ("defence/stages/response.py", "strategies/defence"),
-        ("defence/chain.py", "strategies/defence"),
+        ("defence/stages/response.py", "defence"),
+        ("defence/chain.py", "defence"),
         ("strategies/norm_threshold.py", "strategies/norm_threshold"),
         ("strategies/bits/controller.py", "strategies/bits"),
         ("compressors/arraywise/folding.py", "compressors/arraywise"),
