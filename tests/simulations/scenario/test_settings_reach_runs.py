@@ -90,6 +90,7 @@ PREREQUISITES = {
     "policy": {"node_seconds": [6, 1], "arrivals": {"deadline": 3.0}},
     "asynchronous": {"node_seconds": [6, 1]},
     "double_momentum": {"client_momentum": 0.5},
+    "downlink": {"problem": {"name": "digits", "hidden": 256}},  # a small model travels whole
     "expected_attackers": {"strategy": "norm-threshold"},
     "granularity": {"problem": NETWORK},
     "page_probability": {"problem": {"name": "logistic-regression", "batch_size": 2}},

@@ -166,10 +166,11 @@ def test_the_app_ends_its_run_whatever_a_node_does(place):
 
 
 @pytest.mark.parametrize("place", PLACES, ids="-".join)
-def test_the_app_is_called_once_a_round_without_an_incomplete_reply(place):
+def test_the_app_is_called_once_a_round_despite_an_incomplete_reply(place):
     calls = []
     reports = run(place, calls.append, "missing", 2).reports
-    assert [losses.count(1.0) for losses in calls] == [NODES, NODES - 1, NODES]
+    is_filled_in = place[1:] == ("train", "method")  # with the median, so that the node's update counts
+    assert [losses.count(1.0) for losses in calls] == [NODES, NODES if is_filled_in else NODES - 1, NODES]
     assert not any(report.skipped for report in reports)
 
 

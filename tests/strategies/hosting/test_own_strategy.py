@@ -275,7 +275,8 @@ def test_replies_of_a_deep_model_average_to_the_clipped_sum(compressor, granular
             return (0.02 + 0.01 * rng.standard_normal(w.shape)).astype("f4") * (1 + node / 4)
         return ((0.02 + 0.01 * rng.standard_t(2, w.shape)) * (rng.random((len(w), 1)) < 0.8)).astype("f4")
 
-    config = flatten({"robustcomp": {"compressor": compressor, "granularity": granularity, "strategy": {"strict": strict}}})
+    defence = {"strict": strict, "seed": 1}  # both runs must draw the same samples
+    config = flatten({"robustcomp": {"compressor": compressor, "granularity": granularity, "strategy": defence}})
     start, models = {"a": noise(0, shape=(150, 131)), "b": noise(1, shape=(9, 1)), "c": noise(2, shape=(70, 99))}, []
     for cls in (new.FedAvg, passing_on(new.FedAvg)):
         grid = federation(7, lambda node, number: {"num-examples": 8 + node}, config, moves)

@@ -250,7 +250,7 @@ def test_a_reply_on_which_the_users_code_raises_is_rejected():
 
         def spoilt(server_round, replies):
             replies = list(replies)
-            del replies[0].content["metrics"]["node"]
+            replies[0].content["metrics"]["node"] = [0]
             return aggregate(server_round, replies)
 
         strategy.aggregate_train = spoilt

@@ -124,10 +124,10 @@ OTHERS = {
     "NAME:max": ("strategies/progress/test_unwatched", "a_metric_with_a_given_direction_raises_the_alarm"),
     r"robustcomp\.uncompressed": ("strategies/monitoring/test_safe_advice", "an_array_may_be_listed_as_uncompressed"),
     "array-limit = false": (
-        "strategies/defence/test_own_arrays",
+        "defence/test_own_arrays",
         "the_only_site_with_a_head_gets_a_finding_whose_setting_trains_it",
     ),
-    '"fl-trust"': ("strategies/root/test_trusted_root", "a_root_may_reply_with_an_update_and_with_an_array_record"),
+    '"fl-trust"': ("defence/root/test_trusted_root", "a_root_may_reply_with_an_update_and_with_an_array_record"),
     "model=model": ("strategies/aggregator/test_aggregator_models", "whole_models_give_the_model_that_their_updates_give"),
     "models_per_reply": ("strategies/replies/test_further_records", "further_records_are_bounded_with_the_reply"),
     "quorum = 1": ("strategies/policy/test_policy", "a_share_of_the_nodes_is_rounded_up"),
