@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[1]
 _PACKAGE = Path("flwr_robustcomp")
 _TESTS = Path("tests")
 
-_ELSEWHERE = {"_internal": "internal", "configured": "integration", "rules": "filters/rules", "stages": "strategies/defence"}
+_ELSEWHERE = {"_internal": "internal", "configured": "integration", "rules": "filters/rules", "stages": "defence"}
 """The parts of the package whose tests have another name."""
 
 

@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from flwr_robustcomp.compressors.coding.masks import Mask
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.defence.budget import FEWEST_DEFENDED, LONGEST
 from flwr_robustcomp.defence.buffers import clip_buffers
 from flwr_robustcomp.defence.measurements import Measurements
@@ -66,7 +67,7 @@ class LengthScreen(Stage):
 
     def for_chain(self, chain: Sequence[Stage], context: RunContext) -> Stage:
         """Return the stage with the round's number of attackers, and its excuses."""
-        return replace(self, trim=context.trim, excuses=context.excuses if self.hears_stages else self.excuses)
+        return replaced(self, trim=context.trim, excuses=context.excuses if self.hears_stages else self.excuses)
 
     def factor_for(self, nodes: int) -> float | None:
         """Return the multiple of the median norm above which a round of ``nodes`` drops updates; None for no limit."""

@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from flwr_robustcomp.compressors.coding.masks import Mask
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.defence.budget import LONGEST, WeightedUpdates, Weighting, federation_sizes
 from flwr_robustcomp.defence.measurements import Measurements, Notice
 from flwr_robustcomp.defence.round import Outcome, Round
@@ -54,7 +55,7 @@ class Sizes(Stage):
 
     def for_chain(self, chain: Sequence[Stage], context: RunContext) -> Stage:
         """Return the stage with the round's number of attackers."""
-        return replace(self, trim=context.trim)
+        return replaced(self, trim=context.trim)
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Compute the updates' weights. With "examples" weighting, the state holds the last count used for each node."""

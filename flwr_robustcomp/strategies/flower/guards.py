@@ -7,7 +7,7 @@ import inspect
 import math
 import statistics
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -229,11 +229,12 @@ def _without_further_arrays(replies: Sequence[Message], key: str) -> list[Messag
     return stripped
 
 
-def incomplete(contents: Sequence[RecordDict], attackers: int) -> dict[int, str]:
+def incomplete(contents: Sequence[RecordDict], attackers: int, matrices: Container[tuple[int, ...]] = ()) -> dict[int, str]:
     """Find the contents that lack an entry that most have, or have it in another form; return one such entry by index.
 
     If more contents than there are ``attackers`` differ in one record, an honest one does. That record then varies by design,
-    and is not judged. An ArrayRecord may always leave arrays out, as a node does with the prototypes of classes that it lacks.
+    and is not judged. An ArrayRecord may leave arrays out, as a node does with the prototypes of classes that it lacks. But one
+    with the shapes of the model's ``matrices``, such as control variates, must be complete.
 
     Examples
     --------
@@ -250,8 +251,10 @@ def incomplete(contents: Sequence[RecordDict], attackers: int) -> dict[int, str]
         usual = common_to_most(forms)
         if sum(form != usual for form in forms) > attackers:
             continue
+        typical = next((content.get(key) for content, form in zip(contents, forms, strict=True) if form == usual), None)
+        is_by_weight = isinstance(typical, ArrayRecord) and any(tuple(array.shape) in matrices for array in typical.values())
         for index, (content, form) in enumerate(zip(contents, forms, strict=True)):
-            has_fewer_arrays = isinstance(content.get(key), ArrayRecord) and form < usual
+            has_fewer_arrays = isinstance(content.get(key), ArrayRecord) and form < usual and not is_by_weight
             if usual - form and not has_fewer_arrays:
                 lacking[index] = f"lacks {min(usual - form)}"
     return lacking if 2 * len(lacking) < len(contents) else {}

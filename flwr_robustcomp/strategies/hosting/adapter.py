@@ -352,7 +352,8 @@ class StrategyAdapter:
                     contents[index] = attachments_of(replies[index], expected.weight_key)
                     if self.is_news(f"the metrics of node {replies[index].node_id}"):
                         LOG.info("\t> node %d %s. The median stands in for a missing number", replies[index].node_id, how)
-                odd = incomplete(contents, trim)
+                matrices = {tuple(array.shape) for array in expected.model.values() if array.ndim > 1}
+                odd = incomplete(contents, trim, matrices)
             odd = self.guard.suspects_to_leave_out(self.method, contents) | odd
             reasons = {replies[index].node_id: f"its records differ from most: it {how}" for index, how in odd.items()}
             validated.reject(Reason.RECORDS, {node: why for node, why in reasons.items() if not roster[node].trusted})

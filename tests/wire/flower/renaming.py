@@ -34,7 +34,7 @@ PRIVATE: dict[str, tuple[str, ...]] = {
     "last_activated_at": ("restarts",),
     **dict.fromkeys(("client_proxy", "criterion", r"supercore\.run", "create_empty"), ()),
     **dict.fromkeys(("RUNTIME_AUTHENTICATION_FAILED", "message_pb2"), ()),
-    "strategy_utils": (),
+    **dict.fromkeys(("comms_mods", "_get_array_record_size_stats", "strategy_utils"), ()),
     **dict.fromkeys(("metadata(?==)", "parse_config_args", "flwr-clientapp", "run_clientapp", "_check_and_log_replies"), ()),
 }
 """A pattern for each private name, with a phrase from each warning that its loss must cause."""
