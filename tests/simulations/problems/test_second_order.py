@@ -115,7 +115,7 @@ def test_a_bad_smoothness_is_named() -> None:
 
 def test_a_step_of_the_servers_needs_a_strategy_with_filters() -> None:
     fields = {"step": "damped-newton", "nodes": 4, "problem": {"name": "ill-conditioned", "training": "newton"}, "rounds": 2}
-    with pytest.raises(ConfigurationError, match="step.*norm-threshold"):
+    with pytest.raises(ConfigurationError, match=r"step.*norm-threshold"):
         run_scenario(Scenario.parse(fields))
     filtering = Scenario.parse({**fields, "strategy": {"name": "robust-compressed", "filters": "norm"}})
     assert len(run_scenario(filtering)) == 3
