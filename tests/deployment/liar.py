@@ -10,7 +10,7 @@ from flwr.clientapp.typing import ClientAppCallable
 from quickstart.client_app import app as honest
 
 from flwr_robustcomp.clients.incoming import ARRAYS
-from flwr_robustcomp.wire.downlink.records import HELD, Held
+from flwr_robustcomp.wire.downlink.records import HELD, Acknowledgement
 
 
 def lie(msg: Message, context: Context, call_next: ClientAppCallable) -> Message:
@@ -18,9 +18,9 @@ def lie(msg: Message, context: Context, call_next: ClientAppCallable) -> Message
     reply = call_next(msg, context)
     if context.node_config["role"] != "liar" or HELD not in reply.content:
         return reply
-    truth = Held.read(reply.content[HELD])
+    truth = Acknowledgement.read(reply.content[HELD])
     if truth.version >= 10:
-        reply.content[HELD] = Held(version=999, digest=truth.digest).record()
+        reply.content[HELD] = Acknowledgement(version=999, digest=truth.digest).record()
     else:
         for name in (HELD, ARRAYS):
             context.state.pop(name, None)
