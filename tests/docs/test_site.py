@@ -124,7 +124,7 @@ def test_the_search_finds_a_parameter_among_the_settings(site: Path, tab, parame
     assert any(link.startswith((site / "reference/settings.html").as_uri()) for link in search(site, tab, parameter)[:3])
 
 
-@pytest.mark.parametrize("name", ["model_bits", "most_absent", "num_nodes_to_select"])
+@pytest.mark.parametrize("name", ["resends", "most_absent", "num_nodes_to_select"])
 def test_the_search_finds_a_rare_setting_in_the_reference(site: Path, tab, name: str) -> None:
     assert any(link.startswith((site / "reference/components.html").as_uri()) for link in search(site, tab, name)[:3])
 
