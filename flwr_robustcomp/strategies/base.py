@@ -359,6 +359,9 @@ class CompressedStrategy(FedAvg):
         ``whole`` is as for `begin`. ``is_flowers`` says that the loop is Flower's, which can be left early.
         """
         named = start_arguments(start, args, options)
+        if is_flowers and "evaluate_fn" not in named:  # `observed` must also learn that this run has none
+            named["evaluate_fn"] = None
+            options = {**options, "evaluate_fn": None}
         for name, value in named.items():
             if name == "evaluate_fn" and (value is None or callable(value)):
                 named[name] = self.observed(value)

@@ -16,9 +16,6 @@ HERE = Path(__file__).parent
 BYPASSED = ("Arraywise.accumulate", "L1Sign.accumulate", "L1Sign.columns")
 """A rule other than the plain mean gets decoded updates once arrays are clipped, and these tests subclass the mean too."""
 
-WITHOUT_EVALUATION = "Decompressed.observed"
-"""It is called only if ``start`` is given an ``evaluate_fn``, and these runs have none."""
-
 
 def released_methods(release):
     """Yield the path, class, name and released parameters of each method of each released class, inherited ones included."""
@@ -78,7 +75,7 @@ def test_the_overrides_that_the_release_called_are_still_called(kept):
             lost |= set(called) - set(objects.called_overrides(objects.TABLES[name]))
             seen |= set(called)
     documented = {f"{owner.__name__}.{name}" for _, owner, name, _ in released_methods(kept.name)}
-    assert not " ".join(sorted(lost & documented - {*BYPASSED, WITHOUT_EVALUATION}))
+    assert not " ".join(sorted(lost & documented - {*BYPASSED}))
 
 
 @pytest.mark.slow

@@ -347,11 +347,14 @@ class StrategyAdapter:
             contents = [attachments_of(update, expected.weight_key) for update in replies]
             odd = {}
             if self.has_own_code and not expected.personal:
-                for index, how in incomplete(contents, trim).items():
+                lacking = incomplete(contents, trim)
+                for index in lacking:
                     fill_in_numbers(replies[index].message.content, contents)
-                    contents[index] = attachments_of(replies[index], expected.weight_key)
-                    if self.is_news(f"the metrics of node {replies[index].node_id}"):
-                        LOG.info("\t> node %d %s. The median stands in for a missing number", replies[index].node_id, how)
+                    filled = attachments_of(replies[index], expected.weight_key)
+                    node = replies[index].node_id
+                    if filled != contents[index] and self.is_news(f"the metrics of {node}"):
+                        LOG.info("\t> node %d %s. The median stands in for each missing number", node, lacking[index])
+                    contents[index] = filled
                 matrices = {tuple(array.shape) for array in expected.model.values() if array.ndim > 1}
                 odd = incomplete(contents, trim, matrices)
             odd = self.guard.suspects_to_leave_out(self.method, contents) | odd

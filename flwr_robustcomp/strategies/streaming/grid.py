@@ -149,7 +149,7 @@ class Overdue:
         elif node not in self._reported:
             self._reported.add(node)
             LOG.warning(
-                "\t> node %s took %.0f s to %s and rounds wait %.0f s, so it misses rounds. To wait in all, set "
+                "\t> node %s took %.0f s to %s and rounds wait %.0f s, so it misses rounds. To always wait, set "
                 "robustcomp.arrivals.straggler_factor = 0 (None in Python), and any deadline or timeout above its time%s",
                 *(self.label(node), seconds, kind, request.allowed, self._advice),
             )
@@ -239,7 +239,7 @@ class GridStream(Stream):
     a ``polled`` stream gets an empty batch after each poll, and makes the pauses itself.
 
     The wait for stragglers ends at `Arrivals.straggler_factor` times the time that a majority took. Any majority includes an
-    honest node. So a Byzantine minority can neither prolong the round further, nor cut off a node that is within that factor of
+    honest node. So a Byzantine minority can neither prolong the run further, nor cut off a node that is within that factor of
     the fastest honest one. `SlowNodes` moves unused time to rounds that wait for slower nodes, unless the user's `Arrivals`
     deal with late replies. Only a round on a SuperLink that would otherwise be lost waits `RESTART_TIME` longer.
 

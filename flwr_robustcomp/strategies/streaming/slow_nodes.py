@@ -16,7 +16,7 @@ class SlowNodes:
     savings last, and sits out while they are too small. So its updates are fresh, and pass the defence like any other. All
     rounds together take no longer than their limits allow, whatever a Byzantine minority does.
 
-    A node that takes k times as long as most is in (f - 1) / (k - 1) of the rounds, for a straggler factor f < k.
+    In a long run with straggler factor f, a node that takes k > f times as long as most is in about (f - 1) / (k - 1) of them.
 
     Attributes
     ----------
